@@ -1,20 +1,20 @@
 //! Builds the commands that messages suggest. A suggested command repeats the connection flags of
 //! the current command, so that it reaches the same cluster.
 
-use crate::args::{Cli, Global};
+use crate::args::{Cli, GlobalArgs};
 use clap::Parser;
 use proto::shell::quoted;
 use std::path::Path;
 
 /// Commands that use `--keyspace`.
-const OF_A_KEYSPACE: [&str; 19] = [
+const KEYSPACE_COMMANDS: [&str; 19] = [
     "get", "put", "delete", "exists", "incr", "touch", "ls", "sadd", "srem", "smembers",
     "siblings", "resolve", "edit", "locate", "load", "dump", "bench", "ring", "quorum",
 ];
 
 /// Adds the current connection flags to a suggested command. `text` is either the command or a
 /// sentence that ends with a colon and the command.
-pub(crate) fn here(text: &str) -> String {
+pub(crate) fn with_current_flags(text: &str) -> String {
     let at = match text.find(": kvctl ") {
         _ if text.starts_with("kvctl ") => 0,
         Some(colon) => colon + 2,
@@ -26,11 +26,11 @@ pub(crate) fn here(text: &str) -> String {
 }
 
 /// Returns the current command line, quoted for a shell, with `flag` added.
-pub(crate) fn again(flag: &str) -> String {
-    again_of(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
+pub(crate) fn rerun_with(flag: &str) -> String {
+    command_line_with(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
 }
 
-fn again_of(args: impl Iterator<Item = String>, flag: &str) -> String {
+fn command_line_with(args: impl Iterator<Item = String>, flag: &str) -> String {
     // `--no-input` is redundant once the added flag has removed the need for a prompt.
     let kept = args.skip(1).filter(|arg| arg != "--no-input");
     let mut words: Vec<String> = kept.map(|arg| quoted(&arg)).collect();
@@ -42,7 +42,7 @@ fn again_of(args: impl Iterator<Item = String>, flag: &str) -> String {
 
 /// Returns `command` with the connection and keyspace flags from `typed` that it does not already
 /// have.
-fn with_flags(command: &str, typed: &Global) -> String {
+fn with_flags(command: &str, typed: &GlobalArgs) -> String {
     let rest = command.strip_prefix("kvctl ").unwrap_or(command);
     let words: Vec<&str> = rest.split(' ').collect();
     let has = |flag: &str| words.iter().any(|word| word.split('=').next() == Some(flag));
@@ -52,26 +52,27 @@ fn with_flags(command: &str, typed: &Global) -> String {
     let ca = typed.tls_ca.iter().map(|path| ("--tls-ca", file(path)));
     let cert = typed.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
     let key = typed.tls_key.iter().map(|path| ("--tls-key", file(path)));
-    let of_a_keyspace = OF_A_KEYSPACE.contains(&words[0])
+    let uses_keyspace = KEYSPACE_COMMANDS.contains(&words[0])
         && !has("--keyspace")
         && !words.iter().any(|word| word.starts_with("-k"));
-    let keyspace = typed.keyspace.iter().filter(|_| of_a_keyspace).map(|it| ("-k", it.clone()));
+    let keyspace = typed.keyspace.iter().filter(|_| uses_keyspace).map(|it| ("-k", it.clone()));
     let flags = profile.chain(endpoints).chain(ca).chain(cert).chain(key).chain(keyspace);
     let needed = flags.filter(|(flag, _)| !has(flag));
-    let said: String = needed.map(|(flag, value)| format!("{flag} {} ", quoted(&value))).collect();
-    "kvctl ".to_owned() + &said + rest
+    let arguments: String =
+        needed.map(|(flag, value)| format!("{flag} {} ", quoted(&value))).collect();
+    "kvctl ".to_owned() + &arguments + rest
 }
 
 #[cfg(test)]
 #[path = "../../tests/src/documented_commands.rs"]
-mod said;
+mod documented_commands;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn flags_that_lead_to_the_cluster_are_said_again_where_they_are_needed() {
+    fn suggested_commands_repeat_connection_flags() {
         let typed = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().global;
         let flags = typed("kvctl get k -k logs --endpoint a:1,b:2 --tls-ca ca.pem --yes");
         assert_eq!(
@@ -83,14 +84,15 @@ mod tests {
         let none = typed("kvctl get k --timeout 3s -o json");
         assert_eq!(with_flags("kvctl ops list", &none), "kvctl ops list");
         assert_eq!(
-            here("to wait for it: kvctl ops wait op-1"),
+            with_current_flags("to wait for it: kvctl ops wait op-1"),
             "to wait for it: kvctl ops wait op-1"
         );
     }
 
     #[test]
-    fn the_command_to_repeat_can_be_pasted() {
-        let again = |args: &[&str], flag| again_of(args.iter().map(|arg| (*arg).to_owned()), flag);
+    fn rerun_command_is_quoted_for_the_shell() {
+        let again =
+            |args: &[&str], flag| command_line_with(args.iter().map(|arg| (*arg).to_owned()), flag);
         assert_eq!(
             again(&["/bin/kvctl", "cluster", "init", "--name", "it's", "n1=a:1"], "--yes"),
             r"kvctl cluster init --name 'it'\''s' n1=a:1 --yes"
@@ -103,7 +105,7 @@ mod tests {
 
     /// Words that, before `kvctl`, show that the text refers to the program and is not a command to
     /// run.
-    const OF_THE_PROGRAM: [&str; 4] = ["a", "this", "newer", "one"];
+    const PROSE_MARKERS: [&str; 4] = ["a", "this", "newer", "one"];
 
     fn is_incomplete(error: &clap::Error) -> bool {
         use clap::error::ErrorKind::{
@@ -116,12 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn every_kvctl_that_users_are_told_to_type_is_understood() {
-        let mut said = said::everywhere("kvctl");
-        said.retain(|it| !OF_THE_PROGRAM.contains(&it.before.as_str()));
-        said::assert_understood(&said, 200, |it| match Cli::try_parse_from(&it.words) {
-            Err(error) if it.is_named && is_incomplete(&error) => Ok(()),
-            parsed => parsed.map(drop),
+    fn all_suggested_commands_parse() {
+        let mut arguments = documented_commands::find_all("kvctl");
+        arguments.retain(|it| !PROSE_MARKERS.contains(&it.before.as_str()));
+        documented_commands::assert_all_parse(&arguments, 200, |it| {
+            match Cli::try_parse_from(&it.words) {
+                Err(error) if it.is_inline && is_incomplete(&error) => Ok(()),
+                parsed => parsed.map(drop),
+            }
         });
     }
 }

@@ -91,7 +91,7 @@ impl Change {
     /// Converts the change to protobuf. Fails only if a plan file was edited to contain an invalid
     /// value.
     pub(crate) fn to_wire(&self) -> Result<v1::Change, Failure> {
-        let wanted = match self.clone() {
+        let kind = match self.clone() {
             Self::Add(member) => Wanted::Add(member.into()),
             Self::Remove { node, dead } => Wanted::Remove(RemoveNode { node, dead }),
             Self::Replace { node, with, dead } => {
@@ -139,11 +139,11 @@ impl Change {
             Self::Undo { op } => Wanted::Undo(op),
             Self::Cancel { op } => Wanted::Cancel(op),
         };
-        Ok(v1::Change { change: Some(wanted) })
+        Ok(v1::Change { change: Some(kind) })
     }
 
     /// Converts a protobuf change. Returns `None` if this version of kvctl does not recognize it.
-    pub(crate) fn of_wire(change: &v1::Change) -> Option<Self> {
+    pub(crate) fn from_wire(change: &v1::Change) -> Option<Self> {
         Some(match change.change.clone()? {
             Wanted::Add(member) => Self::Add(member.into()),
             Wanted::Remove(RemoveNode { node, dead }) => Self::Remove { node, dead },
@@ -242,20 +242,20 @@ mod tests {
 
     /// A change must round-trip through a plan file exactly, because the plan's digest covers it.
     #[test]
-    fn every_change_survives_its_json() {
-        for wanted in every_change() {
-            let wire = v1::Change { change: Some(wanted) };
-            let json = serde_json::to_string(&Change::of_wire(&wire).unwrap()).unwrap();
+    fn every_change_round_trips_through_json() {
+        for kind in every_change() {
+            let wire = v1::Change { change: Some(kind) };
+            let json = serde_json::to_string(&Change::from_wire(&wire).unwrap()).unwrap();
             let back: Change = serde_json::from_str(&json).unwrap();
             assert_eq!(back.to_wire().unwrap(), wire, "{json}");
         }
     }
 
     #[test]
-    fn a_change_is_named_in_json() {
+    fn change_is_tagged_by_name_in_json() {
         let json = |change: Wanted| {
             let wire = v1::Change { change: Some(change) };
-            serde_json::to_string(&Change::of_wire(&wire).unwrap()).unwrap()
+            serde_json::to_string(&Change::from_wire(&wire).unwrap()).unwrap()
         };
         assert_eq!(json(Wanted::Rebalance(Rebalance {})), r#"{"rebalance":{}}"#);
         assert_eq!(json(Wanted::DropKeyspace("x".into())), r#"{"drop_keyspace":{"name":"x"}}"#);

@@ -2,10 +2,10 @@
 //! profile, the top level of the config file, or the built-in default.
 
 use crate::advice;
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::args::format::{Color, Format};
 use crate::args::units::parse_duration;
-use crate::error::{Failure, Shape};
+use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use clap::ValueEnum;
 use proto::env::filled;
@@ -20,10 +20,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size_of};
 
-const KEYSPACE: &str = "default";
+const DEFAULT_KEYSPACE: &str = "default";
 /// The default request timeout.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The resolved settings for a command.
 #[derive(Clone, Debug)]
@@ -31,17 +31,17 @@ pub(crate) struct Settings {
     pub endpoints: Vec<String>,
     /// Whether the endpoints were given on the command line rather than in the environment or a
     /// file.
-    pub endpoints_typed: bool,
+    pub has_endpoint_flag: bool,
     /// A prefix of the ID of the only cluster that the profile may connect to.
     pub cluster_id: Option<String>,
     pub keyspace: String,
     /// Whether the keyspace was given on the command line. Otherwise some commands apply to all
     /// keyspaces.
-    pub keyspace_typed: bool,
+    pub has_keyspace_flag: bool,
     pub format: Format,
     /// The format given on the command line. A format from the environment or a file is only a
     /// preference, which commands that do not support it ignore.
-    pub typed_format: Option<Format>,
+    pub format_flag: Option<Format>,
     pub timeout: Duration,
     /// The timeout given on the command line. For a command that waits, it limits the total wait.
     pub wait_timeout: Option<Duration>,
@@ -63,7 +63,7 @@ pub(crate) struct Settings {
     pub tls: Option<ClientTls>,
     /// The files that the TLS configuration was loaded from.
     pub tls_files: ClientFiles,
-    pub parting: Parting,
+    pub interrupt_notice: InterruptNotice,
 }
 
 /// The display properties of an output stream.
@@ -77,43 +77,46 @@ pub(crate) struct Stream {
 /// The message printed when a signal ends the command, which explains what continues and how to
 /// return to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Parting {
-    words: Arc<Mutex<Option<String>>>,
-    held: Arc<AtomicBool>,
+pub(crate) struct InterruptNotice {
+    message: Arc<Mutex<Option<String>>>,
+    ignores_interrupts: Arc<AtomicBool>,
 }
 
-impl Parting {
+impl InterruptNotice {
     /// Sets the message to print if a signal arrives.
-    pub(crate) fn set(&self, words: String) {
-        if let Ok(mut kept) = self.words.lock() {
-            *kept = Some(words);
+    pub(crate) fn set(&self, text: String) {
+        if let Ok(mut stored) = self.message.lock() {
+            *stored = Some(text);
         }
     }
 
     /// Sets whether Ctrl-C is ignored because a child process is using the terminal.
-    pub(crate) fn hold(&self, held: bool) {
-        self.held.store(held, Ordering::SeqCst);
+    pub(crate) fn ignore_interrupts(&self, held: bool) {
+        self.ignores_interrupts.store(held, Ordering::SeqCst);
     }
 
     /// Returns whether Ctrl-C is currently ignored.
-    pub(crate) fn is_held(&self) -> bool {
-        self.held.load(Ordering::SeqCst)
+    pub(crate) fn is_ignoring_interrupts(&self) -> bool {
+        self.ignores_interrupts.load(Ordering::SeqCst)
     }
 
     /// Prints the message on a new line, because a progress bar may occupy the current one.
-    pub(crate) fn say(&self) {
-        if let Ok(kept) = self.words.lock()
-            && let Some(words) = &*kept
+    pub(crate) fn print(&self) {
+        if let Ok(stored) = self.message.lock()
+            && let Some(text) = &*stored
         {
-            let _ =
-                writeln!(io::stderr(), "\n{}", crate::printable::printable(&advice::here(words)));
+            let _ = writeln!(
+                io::stderr(),
+                "\n{}",
+                crate::printable::printable(&advice::with_current_flags(text))
+            );
         }
     }
 }
 
 /// The config file. Unknown keys are ignored because kvtop reads the same file.
 #[derive(Debug, Default, Deserialize)]
-struct File {
+struct ConfigFile {
     output: Option<String>,
     timeout: Option<String>,
     connect_timeout: Option<String>,
@@ -124,13 +127,13 @@ struct File {
 
 /// The `protected` flag of each profile in the config file.
 #[derive(Debug, Default, Deserialize)]
-struct Guards {
+struct ProfileProtections {
     #[serde(default)]
-    profiles: BTreeMap<String, Guard>,
+    profiles: BTreeMap<String, ProfileProtection>,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct Guard {
+struct ProfileProtection {
     #[serde(default)]
     protected: bool,
 }
@@ -138,16 +141,16 @@ struct Guard {
 impl Settings {
     /// Resolves all settings. `env` looks up an environment variable.
     pub(crate) fn resolve(
-        flags: &Global,
+        flags: &GlobalArgs,
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, Failure> {
         let env = filled(env);
         let (file, guards, folder) = read(&env)?;
-        let wanted = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
-        let named = wanted.clone().or_else(|| file.profiles.profile.clone());
+        let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
+        let named = requested.clone().or_else(|| file.profiles.profile.clone());
         let guard = |name: &String| guards.profiles.get(name).is_some_and(|guard| guard.protected);
         let protected = named.clone().filter(guard);
-        let profile = file.profiles.get(wanted.as_deref());
+        let profile = file.profiles.get(requested.as_deref());
         let profile = profile.map_err(|why| Failure::new(Exit::Usage, "CONFIG", why))?;
         let defaults = file.profiles.defaults;
         let given = ClientFiles {
@@ -163,15 +166,15 @@ impl Settings {
             )
         })?;
 
-        let endpoints = some_of(flags.endpoint.clone())
-            .or_else(|| env("KVCTL_ENDPOINTS").and_then(|list| some_of(split(&list))))
+        let endpoints = non_empty(flags.endpoint.clone())
+            .or_else(|| env("KVCTL_ENDPOINTS").and_then(|list| non_empty(split(&list))))
             .or(profile.endpoints)
             .or(defaults.endpoints)
             .unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
         let timeout = duration("timeout", env("KVCTL_TIMEOUT").or(file.timeout))?;
         let connect_timeout = duration("connect_timeout", file.connect_timeout)?;
         let color = color(flags, &env, file.color)?;
-        let format = choice("output", env("KVCTL_OUTPUT").or(file.output))?;
+        let format = parse_choice("output", env("KVCTL_OUTPUT").or(file.output))?;
         let stream = |columns: Option<(Width, Height)>, is_terminal: bool| Stream {
             columns: columns.map(|(Width(columns), _)| columns.into()),
             color: match color {
@@ -182,7 +185,7 @@ impl Settings {
         };
         Ok(Self {
             endpoints: endpoints.iter().map(|endpoint| with_port(endpoint)).collect(),
-            endpoints_typed: !flags.endpoint.is_empty(),
+            has_endpoint_flag: !flags.endpoint.is_empty(),
             cluster_id: profile.cluster_id.or(defaults.cluster_id),
             keyspace: flags
                 .keyspace
@@ -190,19 +193,22 @@ impl Settings {
                 .or_else(|| env("KVCTL_KEYSPACE"))
                 .or(profile.keyspace)
                 .or(defaults.keyspace)
-                .unwrap_or_else(|| KEYSPACE.to_owned()),
-            keyspace_typed: flags.keyspace.is_some(),
+                .unwrap_or_else(|| DEFAULT_KEYSPACE.to_owned()),
+            has_keyspace_flag: flags.keyspace.is_some(),
             format: flags.output.or(format).unwrap_or_default(),
-            typed_format: flags.output,
-            timeout: flags.timeout.or(timeout).unwrap_or(TIMEOUT),
+            format_flag: flags.output,
+            timeout: flags.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             wait_timeout: flags.timeout,
-            connect_timeout: flags.connect_timeout.or(connect_timeout).unwrap_or(CONNECT_TIMEOUT),
+            connect_timeout: flags
+                .connect_timeout
+                .or(connect_timeout)
+                .unwrap_or(DEFAULT_CONNECT_TIMEOUT),
             stdout: stream(terminal_size_of(io::stdout()), io::stdout().is_terminal()),
             stderr: stream(terminal_size_of(io::stderr()), io::stderr().is_terminal()),
             ascii: flags.ascii,
             quiet: flags.quiet,
             verbose: flags.verbose,
-            yes: assented(flags, named.as_deref(), protected.is_some())?,
+            yes: is_confirmed(flags, named.as_deref(), protected.is_some())?,
             protected,
             unattended: flags.no_input
                 || env("CI").is_some_and(|ci| ci == "true")
@@ -210,18 +216,20 @@ impl Settings {
             seeds: directory(&env, "XDG_STATE_HOME", ".local/state").map(|dir| dir.join("seeds")),
             tls,
             tls_files: files,
-            parting: Parting::default(),
+            interrupt_notice: InterruptNotice::default(),
         })
     }
 
     /// Returns the format for printing errors.
-    pub(crate) fn shape(&self) -> Shape {
-        Shape { json: self.format.is_json(), verbose: self.verbose, color: self.stderr.color }
+    pub(crate) fn error_format(&self) -> ErrorFormat {
+        ErrorFormat { json: self.format.is_json(), verbose: self.verbose, color: self.stderr.color }
     }
 }
 
 /// Reads the config file. Returns its contents, its protected profiles and its directory.
-fn read(env: &impl Fn(&str) -> Option<String>) -> Result<(File, Guards, Option<PathBuf>), Failure> {
+fn read(
+    env: &impl Fn(&str) -> Option<String>,
+) -> Result<(ConfigFile, ProfileProtections, Option<PathBuf>), Failure> {
     let Some((path, must_exist)) = config_path(env) else {
         return Ok(Default::default());
     };
@@ -234,12 +242,19 @@ fn read(env: &impl Fn(&str) -> Option<String>) -> Result<(File, Guards, Option<P
 
 /// Returns whether a flag confirms the action. A protected profile requires `--confirm` with its
 /// name.
-fn assented(flags: &Global, profile: Option<&str>, protected: bool) -> Result<bool, Failure> {
+fn is_confirmed(
+    flags: &GlobalArgs,
+    profile: Option<&str>,
+    protected: bool,
+) -> Result<bool, Failure> {
     match &flags.confirm {
         None => Ok(flags.yes && !protected),
         Some(named) if profile == Some(named) => Ok(true),
         Some(named) => {
-            let is = profile.map_or_else(|| "no profile is active".to_owned(), |it| format!("the active profile is {it}"));
+            let is = profile.map_or_else(
+                || "no profile is active".to_owned(),
+                |it| format!("the active profile is {it}"),
+            );
             let what = format!("--confirm {named} does not match the active profile");
             Err(Failure::usage(what).why(is).state("nothing was changed"))
         }
@@ -251,15 +266,15 @@ fn config_error(path: &Path, why: &str) -> Failure {
         .why(why.trim())
 }
 
-fn directory(env: &impl Fn(&str) -> Option<String>, xdg: &str, usual: &str) -> Option<PathBuf> {
+fn directory(env: &impl Fn(&str) -> Option<String>, xdg: &str, fallback: &str) -> Option<PathBuf> {
     let base = env(xdg).map(PathBuf::from).or_else(|| {
         let home = env("HOME")?;
-        Some(Path::new(&home).join(usual))
+        Some(Path::new(&home).join(fallback))
     });
     base.map(|base| base.join("kvctl"))
 }
 
-fn some_of(list: Vec<String>) -> Option<Vec<String>> {
+fn non_empty(list: Vec<String>) -> Option<Vec<String>> {
     let list: Vec<String> = list.into_iter().filter(|item| !item.is_empty()).collect();
     (!list.is_empty()).then_some(list)
 }
@@ -269,7 +284,7 @@ fn split(list: &str) -> Vec<String> {
 }
 
 fn color(
-    flags: &Global,
+    flags: &GlobalArgs,
     env: &impl Fn(&str) -> Option<String>,
     file: Option<String>,
 ) -> Result<Color, Failure> {
@@ -282,7 +297,7 @@ fn color(
     if env("CLICOLOR_FORCE").is_some_and(|force| force != "0") {
         return Ok(Color::Always);
     }
-    Ok(choice("color", file)?.unwrap_or_default())
+    Ok(parse_choice("color", file)?.unwrap_or_default())
 }
 
 fn duration(name: &str, text: Option<String>) -> Result<Option<Duration>, Failure> {
@@ -292,7 +307,7 @@ fn duration(name: &str, text: Option<String>) -> Result<Option<Duration>, Failur
     .transpose()
 }
 
-fn choice<T: ValueEnum>(name: &str, text: Option<String>) -> Result<Option<T>, Failure> {
+fn parse_choice<T: ValueEnum>(name: &str, text: Option<String>) -> Result<Option<T>, Failure> {
     text.map(|text| {
         T::from_str(&text, false)
             .map_err(|_| Failure::usage(format!("invalid {name} setting {text:?}")))
@@ -316,7 +331,7 @@ mod tests {
         protected = true
     "#;
 
-    fn resolve(flags: &Global, vars: &[(&str, &str)]) -> Result<Settings, Failure> {
+    fn resolve(flags: &GlobalArgs, vars: &[(&str, &str)]) -> Result<Settings, Failure> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config.toml");
         std::fs::write(&path, FILE).unwrap();
@@ -328,8 +343,8 @@ mod tests {
     }
 
     #[test]
-    fn flag_then_environment_then_profile_then_file() {
-        let mut flags = Global::default();
+    fn precedence_is_flag_then_environment_then_profile_then_file() {
+        let mut flags = GlobalArgs::default();
         let settings = resolve(&flags, &[]).unwrap();
         assert_eq!(settings.endpoints, ["file:1"]);
         assert_eq!(settings.keyspace, "of-file");
@@ -364,13 +379,13 @@ mod tests {
     }
 
     #[test]
-    fn a_protected_profile_is_confirmed_by_its_name_alone() {
-        let flags = |yes: bool, confirm: Option<&str>| Global {
+    fn protected_profile_is_confirmed_only_by_name() {
+        let flags = |yes: bool, confirm: Option<&str>| GlobalArgs {
             yes,
             confirm: confirm.map(str::to_owned),
-            ..Global::default()
+            ..GlobalArgs::default()
         };
-        let yes = |flags: &Global, profile: &str| {
+        let yes = |flags: &GlobalArgs, profile: &str| {
             let settings = resolve(flags, &[("KVCTL_PROFILE", profile)])?;
             Ok::<_, Failure>((settings.yes, settings.protected))
         };
@@ -385,21 +400,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_built_in_needs_no_file_and_no_home() {
-        let settings = Settings::resolve(&Global::default(), &|_| None).unwrap();
+    fn defaults_need_no_config_file_or_home_directory() {
+        let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(settings.endpoints, ["127.0.0.1:7400"]);
         assert_eq!(settings.keyspace, "default");
         assert!(settings.seeds.is_none());
     }
 
     #[test]
-    fn colour_is_on_or_off_as_the_nearest_level_says() {
-        let colored = |flags: &Global, vars: &[(&str, &str)]| {
+    fn colour_follows_the_highest_precedence_setting() {
+        let colored = |flags: &GlobalArgs, vars: &[(&str, &str)]| {
             let settings = resolve(flags, vars).unwrap();
             (settings.stdout.color, settings.stderr.color)
         };
         let force = ("CLICOLOR_FORCE", "1");
-        let mut flags = Global::default();
+        let mut flags = GlobalArgs::default();
         assert_eq!(colored(&flags, &[force]), (true, true));
         assert_eq!(colored(&flags, &[force, ("NO_COLOR", "1")]), (false, false));
         flags.color = Some(Color::Always);
@@ -407,13 +422,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_said_in_words() {
-        let exit = |vars: &[(&str, &str)]| resolve(&Global::default(), vars).unwrap_err().exit;
+    fn invalid_settings_are_usage_errors() {
+        let exit = |vars: &[(&str, &str)]| resolve(&GlobalArgs::default(), vars).unwrap_err().exit;
         assert_eq!(exit(&[("KVCTL_PROFILE", "nope")]), Exit::Usage);
         assert_eq!(exit(&[("KVCTL_TIMEOUT", "soon")]), Exit::Usage);
         assert_eq!(exit(&[("KVCTL_OUTPUT", "xml")]), Exit::Usage);
         let missing = |name: &str| (name == "KVCTL_CONFIG").then(|| "/nonexistent/c".to_owned());
-        let failure = Settings::resolve(&Global::default(), &missing).unwrap_err();
+        let failure = Settings::resolve(&GlobalArgs::default(), &missing).unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
     }
 }

@@ -12,19 +12,19 @@ use std::io::{self, BufRead, Write};
 /// A confirmation prompt.
 pub(crate) struct Question {
     /// The action that needs confirmation, such as "creating cluster prod".
-    pub what: String,
+    pub action: String,
     /// Lines that describe the action, printed before the question.
     pub details: Vec<String>,
     /// The question without the list of choices, such as "Create this cluster?".
-    pub ask: String,
+    pub prompt: String,
 }
 
 /// Fails if the user cannot be prompted and `--yes` was not given.
-pub(crate) fn or_refuse(settings: &Settings, what: &str) -> Result<(), Failure> {
+pub(crate) fn require_confirmable(settings: &Settings, what: &str) -> Result<(), Failure> {
     if settings.yes || !settings.unattended {
         return Ok(());
     }
-    let command = advice::again(&assent(settings));
+    let command = advice::rerun_with(&confirmation_flag(settings));
     Err(Failure::new(
         Exit::Unconfirmed,
         "CONFIRMATION_NEEDED",
@@ -38,7 +38,7 @@ pub(crate) fn or_refuse(settings: &Settings, what: &str) -> Result<(), Failure> 
 
 /// Succeeds only if the action is confirmed by a flag or at the prompt.
 pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(), Failure> {
-    or_refuse(settings, &question.what)?;
+    require_confirmable(settings, &question.action)?;
     if settings.yes {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(
         Some(profile) => format!("The profile is protected. Type {profile} to continue:"),
         None => "[y/N]".to_owned(),
     };
-    let _ = write!(io::stderr(), "{shown}{} {} ", printable(&question.ask), printable(&choice));
+    let _ = write!(io::stderr(), "{shown}{} {} ", printable(&question.prompt), printable(&choice));
     // Read on a separate thread, so that Ctrl-C works while the prompt is waiting.
     let answer = tokio::task::spawn_blocking(|| {
         let mut line = String::new();
@@ -63,14 +63,14 @@ pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(
 }
 
 /// Asks for confirmation only if the active profile is protected.
-pub(crate) async fn if_protected(settings: &Settings, what: &str) -> Result<(), Failure> {
+pub(crate) async fn confirm_if_protected(settings: &Settings, what: &str) -> Result<(), Failure> {
     let Some(profile) = &settings.protected else { return Ok(()) };
     let ask = format!("Continue {what} in profile {profile}?");
-    confirm(settings, Question { what: what.to_owned(), details: Vec::new(), ask }).await
+    confirm(settings, Question { action: what.to_owned(), details: Vec::new(), prompt: ask }).await
 }
 
 /// Returns the flag that confirms an action without a prompt.
-pub(crate) fn assent(settings: &Settings) -> String {
+pub(crate) fn confirmation_flag(settings: &Settings) -> String {
     match &settings.protected {
         Some(profile) => format!("--confirm {}", quoted(profile)),
         None => "--yes".to_owned(),

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_a_context_is_refused_as_a_conflict() {
+    fn invalid_context_is_rejected_as_a_conflict() {
         assert_eq!(from_text("kvc2.AAAA").unwrap_err().exit, Exit::Conflict);
         assert_eq!(from_text("kvc1.AAAA").unwrap().len(), 3);
     }

@@ -17,11 +17,11 @@ use tonic::Status;
 pub(crate) struct Failure {
     pub exit: Exit,
     /// The message parts, boxed to keep `Result` small.
-    words: Box<Words>,
+    message: Box<FailureMessage>,
 }
 
 #[derive(Debug, Default)]
-struct Words {
+struct FailureMessage {
     code: &'static str,
     what: String,
     why: String,
@@ -40,22 +40,22 @@ struct Words {
 
 /// The error document printed on stderr when the output format is JSON.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Reported {
-    error: Told,
+pub(crate) struct ErrorDocument {
+    error: ErrorJson,
 }
 
 /// An error code and its details.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Told {
+struct ErrorJson {
     /// The error code, such as `QUORUM_UNMET`.
     code: &'static str,
     #[serde(flatten)]
-    words: Explained,
+    words: FailureDetails,
 }
 
 /// The details of an error, without its code.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Explained {
+pub(crate) struct FailureDetails {
     /// A description of what happened.
     what: String,
     why: String,
@@ -84,7 +84,7 @@ pub(crate) struct Explained {
 
 /// Options that control how an error is printed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Shape {
+pub(crate) struct ErrorFormat {
     pub json: bool,
     pub verbose: bool,
     pub color: bool,
@@ -93,8 +93,8 @@ pub(crate) struct Shape {
 impl Failure {
     /// Creates a failure from an exit code, an error code and a description.
     pub(crate) fn new(exit: Exit, code: &'static str, what: impl Into<String>) -> Self {
-        let words = Words { code, what: what.into(), ..Words::default() };
-        Self { exit, words: Box::new(words) }
+        let words = FailureMessage { code, what: what.into(), ..FailureMessage::default() };
+        Self { exit, message: Box::new(words) }
     }
 
     /// Creates a failure for invalid arguments or configuration.
@@ -113,10 +113,10 @@ impl Failure {
     }
 
     /// Converts the status of a failed call. `doing` describes the call, such as "get user:42".
-    pub(crate) fn of_status(status: &Status, doing: &str) -> Self {
-        let exit = Exit::of_status(status);
+    pub(crate) fn from_status(status: &Status, doing: &str) -> Self {
+        let exit = Exit::from_status(status);
         if let Some(detail) = proto::error::detail(status) {
-            return Self::of_detail(exit, detail, doing);
+            return Self::from_detail(exit, detail, doing);
         }
         match exit {
             Exit::TimedOut => {
@@ -136,10 +136,10 @@ impl Failure {
         }
     }
 
-    fn of_detail(exit: Exit, detail: ErrorDetail, doing: &str) -> Self {
+    fn from_detail(exit: Exit, detail: ErrorDetail, doing: &str) -> Self {
         let outcome = Some(detail.outcome()).filter(|o| *o != Outcome::Unspecified);
         let mut failure = Self::new(exit, proto::error::code_name(detail.code()), detail.what);
-        let words = &mut failure.words;
+        let words = &mut failure.message;
         if words.what.is_empty() {
             words.what = format!("{doing} failed");
         }
@@ -152,48 +152,49 @@ impl Failure {
         if words.code == "BLANK" {
             words.advice = proto::shell::INIT.to_owned();
         }
-        if let Some(lifts) = words.advice.split(' ').find(|word| word.starts_with("--force=")) {
-            words.advice = format!("{}\n{}", words.advice, advice::again(lifts));
+        if let Some(force_flag) = words.advice.split(' ').find(|word| word.starts_with("--force="))
+        {
+            words.advice = format!("{}\n{}", words.advice, advice::rerun_with(force_flag));
         }
         failure
     }
 
     /// Sets the cause.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
-        self.words.why = why.into();
+        self.message.why = why.into();
         self
     }
 
     /// Sets the description of the resulting state.
     pub(crate) fn state(mut self, state: impl Into<String>) -> Self {
-        self.words.state = state.into();
+        self.message.state = state.into();
         self
     }
 
     /// Sets the suggestions, one per line. Each is either a runnable command or an instruction in
     /// prose.
     pub(crate) fn advice(mut self, advice: impl Into<String>) -> Self {
-        self.words.advice = advice.into();
+        self.message.advice = advice.into();
         self
     }
 
     /// Adds detail lines that appear only in human-readable output.
     pub(crate) fn lines(mut self, lines: Vec<String>) -> Self {
-        self.words.lines = lines;
+        self.message.lines = lines;
         self
     }
 
     /// Adds a field that appears only in JSON output.
     pub(crate) fn field(mut self, name: &str, value: Value) -> Self {
-        self.words.fields.insert(name.to_owned(), value);
+        self.message.fields.insert(name.to_owned(), value);
         self
     }
 
     /// Marks that a write may have been stored even though it was not acknowledged.
     pub(crate) fn outcome_unknown(mut self) -> Self {
-        self.words.outcome = Some(Outcome::Unknown);
-        if self.words.state.is_empty() {
-            self.words.state =
+        self.message.outcome = Some(Outcome::Unknown);
+        if self.message.state.is_empty() {
+            self.message.state =
                 "the write may have been stored, or may become visible later (outcome: unknown)"
                     .to_owned();
         }
@@ -202,26 +203,26 @@ impl Failure {
 
     /// Returns whether a write may have been stored even though it was not acknowledged.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
-        self.words.outcome == Some(Outcome::Unknown)
+        self.message.outcome == Some(Outcome::Unknown)
     }
 
     /// Returns the description and the cause on one line.
-    pub(crate) fn in_short(&self) -> String {
-        let Words { what, why, .. } = &*self.words;
+    pub(crate) fn summary(&self) -> String {
+        let FailureMessage { what, why, .. } = &*self.message;
         if why.is_empty() { what.clone() } else { format!("{what}: {why}") }
     }
 
     /// Returns the error code, such as `QUORUM_UNMET`.
     pub(crate) fn code(&self) -> &'static str {
-        self.words.code
+        self.message.code
     }
 
     /// Returns the details for JSON output.
-    pub(crate) fn explained(&self) -> Explained {
-        let words = &self.words;
-        let (help, tries) = self.advised();
+    pub(crate) fn details(&self) -> FailureDetails {
+        let words = &self.message;
+        let (help, tries) = self.split_advice();
         let counted = words.needed > 0;
-        Explained {
+        FailureDetails {
             what: words.what.clone(),
             why: words.why.clone(),
             state: words.state.clone(),
@@ -231,48 +232,53 @@ impl Failure {
             exit: self.exit as u8,
             acks: counted.then_some(words.acks),
             needed: counted.then_some(words.needed),
-            replicas: words.replicas.iter().map(Replica::of).collect(),
+            replicas: words.replicas.iter().map(Replica::from_answer).collect(),
             fields: words.fields.clone(),
         }
     }
 
     /// Serializes the error as one line of JSON.
-    fn for_scripts(&self) -> String {
-        let error = Told { code: self.words.code, words: self.explained() };
-        serde_json::to_string(&Reported { error }).unwrap_or_default()
+    fn render_json(&self) -> String {
+        let error = ErrorJson { code: self.message.code, words: self.details() };
+        serde_json::to_string(&ErrorDocument { error }).unwrap_or_default()
     }
 
     /// Prints the failure on stderr and returns its exit code. Prints nothing for a broken pipe.
-    pub(crate) fn report(&self, shape: Shape) -> Exit {
+    pub(crate) fn report(&self, shape: ErrorFormat) -> Exit {
         if self.exit != Exit::BrokenPipe {
-            let text = if shape.json { self.for_scripts() + "\n" } else { self.for_people(shape) };
+            let text = if shape.json { self.render_json() + "\n" } else { self.render_text(shape) };
             let _ = io::stderr().write_all(text.as_bytes());
         }
         self.exit
     }
 
     /// Splits the suggestions into prose and commands.
-    fn advised(&self) -> (Vec<String>, Vec<String>) {
-        let lines = self.words.advice.lines().filter(|line| !line.is_empty()).map(advice::here);
+    fn split_advice(&self) -> (Vec<String>, Vec<String>) {
+        let lines = self
+            .message
+            .advice
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(advice::with_current_flags);
         lines.partition(|line| !proto::shell::is_command(line))
     }
 
-    fn for_people(&self, shape: Shape) -> String {
-        let words = &self.words;
+    fn render_text(&self, shape: ErrorFormat) -> String {
+        let words = &self.message;
         let (on, off) = if shape.color { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
         let what = printable(&words.what);
         let mut text = format!("{on}error[{}]{off}: {what}\n", words.code);
         for line in &words.lines {
             text += &format!("  {}\n", printable(line));
         }
-        let mut part = |name: &str, said: &str| {
-            if !said.is_empty() {
-                text += &format!("  {name:<5}  {}\n", printable(said));
+        let mut part = |name: &str, content: &str| {
+            if !content.is_empty() {
+                text += &format!("  {name:<5}  {}\n", printable(content));
             }
         };
         part("why", &words.why);
         part("state", &words.state);
-        let (help, tries) = self.advised();
+        let (help, tries) = self.split_advice();
         help.iter().for_each(|line| part("help", line));
         tries.iter().for_each(|line| part("try", line));
         if shape.verbose {
@@ -281,7 +287,7 @@ impl Failure {
                 part("write", &format!("outcome {}", outcome_name(outcome)));
             }
             for answer in &words.replicas {
-                let replica = Replica::of(answer);
+                let replica = Replica::from_answer(answer);
                 part("node", &replica.to_string());
             }
         }
@@ -291,7 +297,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words.what)
+        f.write_str(&self.message.what)
     }
 }
 
@@ -304,7 +310,7 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let text = error.render().to_string();
     let what = text.split("\n\n").next().unwrap_or_default();
     let what = what.trim().trim_start_matches("error: ").replace('\n', " ");
-    let shape = Shape { json, ..Shape::default() };
+    let shape = ErrorFormat { json, ..ErrorFormat::default() };
     Failure::usage(what).advice("kvctl help").report(shape)
 }
 
@@ -322,7 +328,7 @@ mod tests {
     use super::*;
     use proto::v1::ErrorCode;
 
-    fn unmet() -> Failure {
+    fn quorum_failure() -> Failure {
         let detail = ErrorDetail {
             code: ErrorCode::QuorumUnmet as i32,
             what: "put k needed W=2, got 1".into(),
@@ -332,33 +338,34 @@ mod tests {
             needed: 2,
             ..Default::default()
         };
-        Failure::of_status(&proto::error::status(&detail), "put k")
+        Failure::from_status(&proto::error::status(&detail), "put k")
     }
 
     fn json(failure: &Failure) -> Value {
-        serde_json::from_str(&failure.for_scripts()).unwrap()
+        serde_json::from_str(&failure.render_json()).unwrap()
     }
 
     #[test]
-    fn people_read_what_why_state_and_try() {
-        let failure = unmet().advice("when n2 is back\nkvctl sta\x1b[2Jtus\nkvctl nodes list");
+    fn text_output_shows_description_cause_and_suggestions() {
+        let failure =
+            quorum_failure().advice("when n2 is back\nkvctl sta\x1b[2Jtus\nkvctl nodes list");
         assert_eq!(
-            failure.for_people(Shape::default()),
+            failure.render_text(ErrorFormat::default()),
             "error[QUORUM_UNMET]: put k needed W=2, got 1\n  why    n2 is down\n  help   when n2 is back\n  try    kvctl sta\\x1b[2Jtus\n  try    kvctl nodes list\n"
         );
     }
 
     #[test]
-    fn scripts_read_one_object() {
-        let error = &json(&unmet())["error"];
+    fn json_output_is_one_object() {
+        let error = &json(&quorum_failure())["error"];
         assert_eq!(error["code"], "QUORUM_UNMET");
         assert_eq!(error["outcome"], "unknown");
         assert_eq!((error["exit"].as_u64(), error["acks"].as_u64()), (Some(5), Some(1)));
     }
 
     #[test]
-    fn a_lost_write_says_that_its_outcome_is_unknown() {
-        let failure = Failure::of_status(&Status::unavailable("gone"), "put k").outcome_unknown();
+    fn lost_write_reports_unknown_outcome() {
+        let failure = Failure::from_status(&Status::unavailable("gone"), "put k").outcome_unknown();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert_eq!(json(&failure)["error"]["outcome"], "unknown");
     }

@@ -20,7 +20,7 @@ pub(crate) enum Exit {
     Refused = 8,
     Unconfirmed = 9,
     NotPermitted = 10,
-    No = 11,
+    NegativeResult = 11,
     Partial = 12,
     Interrupted = 130,
     BrokenPipe = 141,
@@ -47,7 +47,7 @@ pub(crate) const MEANINGS: [(Exit, &str); 16] = [
     ),
     (Exit::Unconfirmed, "confirmation required (no terminal and no --yes) or declined"),
     (Exit::NotPermitted, "permission denied"),
-    (Exit::No, "negative result, such as a failed check or a topology difference"),
+    (Exit::NegativeResult, "negative result, such as a failed check or a topology difference"),
     (Exit::Partial, "partial success; the failures are listed"),
     (Exit::Interrupted, "interrupted (SIGINT)"),
     (Exit::BrokenPipe, "broken pipe: the output was closed by its reader"),
@@ -56,7 +56,7 @@ pub(crate) const MEANINGS: [(Exit, &str); 16] = [
 
 impl Exit {
     /// Returns the exit code for a server error code.
-    pub(crate) fn of_code(code: ErrorCode) -> Self {
+    pub(crate) fn from_code(code: ErrorCode) -> Self {
         match code {
             ErrorCode::Unspecified | ErrorCode::Internal => Self::Internal,
             ErrorCode::KeyInvalid
@@ -95,9 +95,9 @@ impl Exit {
     }
 
     /// Returns the exit code for a failed call.
-    pub(crate) fn of_status(status: &Status) -> Self {
+    pub(crate) fn from_status(status: &Status) -> Self {
         if let Some(detail) = proto::error::detail(status) {
-            return Self::of_code(detail.code());
+            return Self::from_code(detail.code());
         }
         match status.code() {
             // tonic reports a client-side timeout as `Cancelled`.
@@ -112,7 +112,7 @@ impl Exit {
 
     /// Returns the exit code for a command with several outcomes: the failures' own code if
     /// everything failed in the same way, and `Partial` for other failures.
-    pub(crate) fn of_many(done: u64, failed: &[Self]) -> Self {
+    pub(crate) fn from_outcomes(done: u64, failed: &[Self]) -> Self {
         match failed {
             [] => Self::Ok,
             [first, rest @ ..] if done == 0 && rest.iter().all(|exit| exit == first) => *first,
@@ -172,18 +172,18 @@ mod tests {
         ];
         for (code, exit) in expected {
             let code = ErrorCode::try_from(code).unwrap();
-            assert_eq!(Exit::of_code(code) as u8, exit, "{code:?}");
+            assert_eq!(Exit::from_code(code) as u8, exit, "{code:?}");
             let detail = ErrorDetail { code: code as i32, ..Default::default() };
             let status = proto::error::status(&detail);
-            assert_eq!(Exit::of_status(&status) as u8, exit, "{code:?}");
+            assert_eq!(Exit::from_status(&status) as u8, exit, "{code:?}");
         }
         // A new error code in the API needs an entry above.
         assert!(ErrorCode::try_from(34).is_err());
     }
 
     #[test]
-    fn a_status_without_detail_goes_by_its_grpc_code() {
-        let exit = |code| Exit::of_status(&Status::new(code, "x"));
+    fn status_without_detail_maps_by_grpc_code() {
+        let exit = |code| Exit::from_status(&Status::new(code, "x"));
         assert_eq!(exit(Code::DeadlineExceeded), Exit::TimedOut);
         assert_eq!(exit(Code::Cancelled), Exit::TimedOut);
         assert_eq!(exit(Code::Unavailable), Exit::Unreachable);
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn several_failures_keep_their_code_only_if_all_failed_alike() {
+    fn several_failures_keep_their_code_only_if_all_match() {
         use Exit::{NotFound, Ok, Partial, QuorumUnmet};
-        assert_eq!(Exit::of_many(5, &[]), Ok);
-        assert_eq!(Exit::of_many(0, &[QuorumUnmet, QuorumUnmet]), QuorumUnmet);
-        assert_eq!(Exit::of_many(0, &[QuorumUnmet, NotFound]), Partial);
-        assert_eq!(Exit::of_many(1, &[QuorumUnmet]), Partial);
+        assert_eq!(Exit::from_outcomes(5, &[]), Ok);
+        assert_eq!(Exit::from_outcomes(0, &[QuorumUnmet, QuorumUnmet]), QuorumUnmet);
+        assert_eq!(Exit::from_outcomes(0, &[QuorumUnmet, NotFound]), Partial);
+        assert_eq!(Exit::from_outcomes(1, &[QuorumUnmet]), Partial);
     }
 
     #[test]

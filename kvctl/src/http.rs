@@ -18,7 +18,7 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// An error description, phrased so that it can follow the address.
-type Why = String;
+type ErrorText = String;
 
 /// Settings for opening HTTP/1.1 connections.
 #[derive(Clone)]
@@ -34,15 +34,15 @@ pub(crate) struct Connection {
 }
 
 /// A complete HTTP response.
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
 impl Dial {
-    pub(crate) fn new(settings: &Settings) -> Result<Self, Why> {
-        let tls = settings.tls.as_ref().map(|_| secured(&settings.tls_files)).transpose()?;
+    pub(crate) fn new(settings: &Settings) -> Result<Self, ErrorText> {
+        let tls = settings.tls.as_ref().map(|_| tls_config(&settings.tls_files)).transpose()?;
         Ok(Self { tls, timeout: settings.connect_timeout })
     }
 
@@ -52,33 +52,33 @@ impl Dial {
         self.timeout
     }
 
-    pub(crate) async fn connect(&self, address: &str) -> Result<Connection, Why> {
-        let connected = tokio::time::timeout(self.timeout, self.begin(address)).await;
+    pub(crate) async fn connect(&self, address: &str) -> Result<Connection, ErrorText> {
+        let connected = tokio::time::timeout(self.timeout, self.establish(address)).await;
         connected.unwrap_or_else(|_| {
             Err(format!("did not respond within {} ms", self.timeout.as_millis()))
         })
     }
 
-    async fn begin(&self, address: &str) -> Result<Connection, Why> {
+    async fn establish(&self, address: &str) -> Result<Connection, ErrorText> {
         let tcp = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         tcp.set_nodelay(true).map_err(|error| error.to_string())?;
-        let Some(tls) = &self.tls else { return over(tcp, address).await };
+        let Some(tls) = &self.tls else { return start_http(tcp, address).await };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
         let secured = TlsConnector::from(Arc::clone(tls)).connect(name, tcp).await;
-        over(secured.map_err(|error| error.to_string())?, address).await
+        start_http(secured.map_err(|error| error.to_string())?, address).await
     }
 }
 
 impl Connection {
-    pub(crate) async fn ask(
+    pub(crate) async fn send(
         &mut self,
         method: Method,
         path: &str,
         headers: &[(&'static str, &str)],
         body: Bytes,
-    ) -> Result<Answer, Why> {
+    ) -> Result<HttpResponse, ErrorText> {
         let mut request = Request::builder().method(method).uri(path).header(HOST, &self.address);
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/octet-stream");
@@ -88,27 +88,28 @@ impl Connection {
         }
         let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
         self.sender.ready().await.map_err(|error| error.to_string())?;
-        let answer = self.sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let (head, body) = answer.into_parts();
+        let response =
+            self.sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let (head, body) = response.into_parts();
         let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
-        Ok(Answer { status: head.status, headers: head.headers, body })
+        Ok(HttpResponse { status: head.status, headers: head.headers, body })
     }
 }
 
-async fn over<S>(stream: S, address: &str) -> Result<Connection, Why>
+async fn start_http<S>(stream: S, address: &str) -> Result<Connection, ErrorText>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let shaken = handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = shaken.map_err(|error| error.to_string())?;
+    let result = handshake(TokioIo::new(stream)).await;
+    let (sender, connection) = result.map_err(|error| error.to_string())?;
     // The task ends when the sender is dropped. The next request reports any connection error.
     tokio::spawn(connection);
     Ok(Connection { sender, address: address.to_owned() })
 }
 
 /// Builds the TLS configuration for HTTP/1.1 from the same files that gRPC uses.
-fn secured(files: &ClientFiles) -> Result<Arc<ClientConfig>, Why> {
+fn tls_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, ErrorText> {
     let ca = files.ca.as_deref().ok_or("no CA certificate is configured")?;
     let trusted = roots(ca).map_err(|error| error.to_string())?;
     let own = match (&files.cert, &files.key) {

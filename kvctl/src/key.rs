@@ -1,6 +1,6 @@
 //! Parses and displays binary keys, and converts them to file names.
 
-use crate::args::{ManyKeys, OneKey};
+use crate::args::{KeyArg, KeyArgs};
 use crate::error::Failure;
 use crate::value::{from_base64, from_hex};
 use bytes::Bytes;
@@ -16,20 +16,20 @@ use std::os::unix::ffi::OsStringExt;
 const FILE_NAME_BYTES_MAX: usize = 200;
 
 /// Parses and validates a command's single key.
-pub(crate) fn one(given: OneKey) -> Result<Bytes, Failure> {
-    let many = ManyKeys {
+pub(crate) fn parse_one(given: KeyArg) -> Result<Bytes, Failure> {
+    let many = KeyArgs {
         keys: given.key.into_iter().collect(),
         key_b64: given.key_b64.into_iter().collect(),
         key_hex: given.key_hex.into_iter().collect(),
     };
-    match <[Bytes; 1]>::try_from(self::many(many)?) {
+    match <[Bytes; 1]>::try_from(self::parse_many(many)?) {
         Ok([key]) => Ok(key),
         Err(keys) => Err(Failure::usage(format!("expected one key, but got {}", keys.len()))),
     }
 }
 
 /// Parses and validates a command's keys.
-pub(crate) fn many(given: ManyKeys) -> Result<Vec<Bytes>, Failure> {
+pub(crate) fn parse_many(given: KeyArgs) -> Result<Vec<Bytes>, Failure> {
     let literal = given.keys.into_iter().map(|key| Ok(key.into_vec()));
     let base64 = given.key_b64.iter().map(|text| from_base64(text));
     let hex = given.key_hex.iter().map(|text| from_hex(text));
@@ -71,7 +71,7 @@ pub(crate) fn show(key: &[u8]) -> String {
 }
 
 /// Formats a key as a command-line argument that passes through a shell unchanged.
-pub(crate) fn typed(key: &[u8]) -> String {
+pub(crate) fn shell_argument(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with('-') && !text.chars().any(char::is_control) => quoted(text),
         _ => format!("--key-hex {}", hex(key)),
@@ -107,19 +107,19 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn keys_are_shown_so_that_a_terminal_cannot_be_written_to() {
+    fn displayed_keys_escape_control_characters() {
         assert_eq!(show("user:42/ä".as_bytes()), "user:42/ä");
         assert_eq!(show(b"a\0b\x1b[2J\xff\\"), "a\\x00b\\x1b[2J\\xff\\\\");
         assert_eq!(show("\u{9b}".as_bytes()), "\\xc2\\x9b");
     }
 
     #[test]
-    fn keys_are_typed_so_that_a_shell_and_kvctl_take_them_as_they_are() {
-        assert_eq!(typed(b"user:42"), "user:42");
-        assert_eq!(typed(b"it's; a key"), r"'it'\''s; a key'");
-        assert_eq!(typed(b"-5"), "--key-hex 2d35");
-        assert_eq!(typed(b"a\n"), "--key-hex 610a");
-        assert_eq!(typed(b"\xff"), "--key-hex ff");
+    fn shell_arguments_preserve_the_key() {
+        assert_eq!(shell_argument(b"user:42"), "user:42");
+        assert_eq!(shell_argument(b"it's; a key"), r"'it'\''s; a key'");
+        assert_eq!(shell_argument(b"-5"), "--key-hex 2d35");
+        assert_eq!(shell_argument(b"a\n"), "--key-hex 610a");
+        assert_eq!(shell_argument(b"\xff"), "--key-hex ff");
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_a_byte_and_not_too_many() {
+    fn key_length_is_validated() {
         assert!(check(vec![]).is_err());
         assert!(check(vec![0; KEY_BYTES_MAX]).is_ok());
         assert!(check(vec![0; KEY_BYTES_MAX + 1]).is_err());
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_two_short_keys_share_a_name_or_a_look(
+        fn distinct_short_keys_have_distinct_file_names_and_displays(
             a in prop::collection::vec(any::<u8>(), 1..30),
             b in prop::collection::vec(any::<u8>(), 1..30),
         ) {

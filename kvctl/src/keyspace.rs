@@ -1,6 +1,6 @@
 //! Keyspace policies: construction from flags, names of settings and the JSON representation.
 
-use crate::args::{CompressionArg, ConflictsArg, ModeArg, Policy};
+use crate::args::{CompressionArg, ConflictsArg, KeyspaceOptions, ModeArg};
 use crate::error::Failure;
 use proto::VALUE_BYTES_MAX;
 use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
@@ -8,8 +8,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// Builds a keyspace definition from flags. R and W default to a majority of N.
-pub(crate) fn of_policy(name: &str, policy: &Policy, n_usual: u32) -> Keyspace {
-    let n = policy.n.unwrap_or(n_usual);
+pub(crate) fn keyspace_from_options(
+    name: &str,
+    policy: &KeyspaceOptions,
+    default_n: u32,
+) -> Keyspace {
+    let n = policy.n.unwrap_or(default_n);
     let majority = n / 2 + 1;
     let mode = match policy.mode {
         Some(ModeArg::Strict) => Mode::Strict,
@@ -107,7 +111,7 @@ pub(crate) struct KeyspaceJson {
 
 impl KeyspaceJson {
     /// Converts a keyspace from the cluster view.
-    pub(crate) fn of(view: &KeyspaceView) -> Self {
+    pub(crate) fn from_view(view: &KeyspaceView) -> Self {
         Self {
             partitions: Some(view.partitions),
             gets_fail: Some(view.gets_fail),
@@ -115,19 +119,19 @@ impl KeyspaceJson {
             no_margin: Some(view.no_margin),
             // A kvd version that does not report the margin does not report this count either.
             by_fallbacks: view.margin.map(|_| view.by_fallbacks),
-            ..Self::of_policy(&view.keyspace.clone().unwrap_or_default())
+            ..Self::from_settings(&view.keyspace.clone().unwrap_or_default())
         }
     }
 
     /// Converts a keyspace for which only the settings are known.
-    pub(crate) fn of_policy(keyspace: &Keyspace) -> Self {
+    pub(crate) fn from_settings(keyspace: &Keyspace) -> Self {
         Self {
             name: keyspace.name.clone(),
             n: keyspace.n,
             r: keyspace.r,
             w: keyspace.w,
             mode: mode_name(keyspace.mode()),
-            value_bytes_max: limit(keyspace).to_string(),
+            value_bytes_max: max_value_bytes(keyspace).to_string(),
             compression: compression_name(keyspace.compression()),
             conflicts: conflicts_name(keyspace.conflicts()),
             ttl_ms: keyspace.ttl_ms.to_string(),
@@ -143,7 +147,7 @@ impl KeyspaceJson {
 }
 
 /// Returns the maximum value size of a keyspace, in bytes.
-pub(crate) fn limit(keyspace: &Keyspace) -> u32 {
+pub(crate) fn max_value_bytes(keyspace: &Keyspace) -> u32 {
     match keyspace.value_bytes_max {
         0 => VALUE_BYTES_MAX,
         limit => limit,
@@ -156,12 +160,12 @@ mod tests {
 
     #[test]
     fn r_and_w_are_majorities_unless_they_are_given() {
-        let quorum = |policy: Policy| {
-            let keyspace = of_policy("k", &policy, 3);
+        let quorum = |policy: KeyspaceOptions| {
+            let keyspace = keyspace_from_options("k", &policy, 3);
             (keyspace.n, keyspace.r, keyspace.w)
         };
-        assert_eq!(quorum(Policy::default()), (3, 2, 2));
-        let five = Policy { n: Some(5), w: Some(5), ..Policy::default() };
+        assert_eq!(quorum(KeyspaceOptions::default()), (3, 2, 2));
+        let five = KeyspaceOptions { n: Some(5), w: Some(5), ..KeyspaceOptions::default() };
         assert_eq!(quorum(five), (5, 3, 5));
     }
 }

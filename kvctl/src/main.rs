@@ -27,7 +27,7 @@ mod topology;
 mod value;
 
 use crate::config::Settings;
-use crate::error::{Failure, Shape};
+use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -35,10 +35,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Time allowed for a command to stop after a signal. It may be blocked writing to a pipe that is
 /// not being read.
-const STOP: Duration = Duration::from_millis(200);
+const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
-    if commands::completions::answer() {
+    if commands::completions::complete_if_requested() {
         return Exit::Ok.into();
     }
     let cli = match args::groups::parse_process_args() {
@@ -47,18 +47,18 @@ fn main() -> ExitCode {
     };
     let settings = match Settings::resolve(&cli.global, &|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
-        Err(failure) => return failure.report(early_shape()).into(),
+        Err(failure) => return failure.report(early_error_format()).into(),
     };
     let exit = match tokio::runtime::Runtime::new() {
         Ok(runtime) => {
             let exit = run(&runtime, settings.clone(), cli.command);
             // A pending read from stdin must not keep the process alive.
-            runtime.shutdown_timeout(STOP);
+            runtime.shutdown_timeout(STOP_TIMEOUT);
             exit
         }
         Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),
     };
-    exit.unwrap_or_else(|failure| failure.report(settings.shape())).into()
+    exit.unwrap_or_else(|failure| failure.report(settings.error_format())).into()
 }
 
 /// Runs the command in a separate task from the signal handlers, so that a write to a full pipe
@@ -76,20 +76,20 @@ fn run(
         ) else {
             return Err(Failure::internal("failed to install signal handlers"));
         };
-        let parting = settings.parting.clone();
+        let parting = settings.interrupt_notice.clone();
         let mut running = tokio::spawn(commands::run(settings, command));
         let exit = loop {
             tokio::select! {
                 done = &mut running => return done.unwrap_or_else(|panic| Err(Failure::internal(panic.to_string()))),
-                _ = interrupt.recv() => if !parting.is_held() { break Exit::Interrupted },
+                _ = interrupt.recv() => if !parting.is_ignoring_interrupts() { break Exit::Interrupted },
                 _ = terminate.recv() => break Exit::Terminated,
             }
         };
         running.abort();
         // Wait for the task, because clearing its progress bar would erase a message printed below
         // the bar.
-        let _ = tokio::time::timeout(STOP, running).await;
-        parting.say();
+        let _ = tokio::time::timeout(STOP_TIMEOUT, running).await;
+        parting.print();
         Ok(exit)
     })
 }
@@ -97,15 +97,15 @@ fn run(
 /// Prints help and version output to stdout, and reports any other clap result as a usage error.
 fn cli_error(error: &clap::Error) -> Exit {
     if error.use_stderr() {
-        return error::usage(error, output::json_wanted());
+        return error::usage(error, output::is_json_requested());
     }
     match output::write(error.render().to_string().as_bytes()) {
         Ok(()) => Exit::Ok,
-        Err(failure) => failure.report(early_shape()),
+        Err(failure) => failure.report(early_error_format()),
     }
 }
 
 /// Returns the error format to use before the settings are resolved.
-fn early_shape() -> Shape {
-    Shape { json: output::json_wanted(), ..Shape::default() }
+fn early_error_format() -> ErrorFormat {
+    ErrorFormat { json: output::is_json_requested(), ..ErrorFormat::default() }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Plan {
     /// The operation ID, which is always null because only an applied plan has an operation.
     pub op: Option<String>,
     pub digest: String,
-    pub base: Base,
+    pub base: BaseLayout,
     pub changes: Vec<Change>,
     /// Descriptions of the changes. Empty if the plan changes nothing.
     pub lines: Vec<String>,
@@ -61,7 +61,7 @@ pub(crate) struct Plan {
 
 /// The layout on which a plan is based.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-pub(crate) struct Base {
+pub(crate) struct BaseLayout {
     pub id: String,
     pub ring: String,
 }
@@ -102,7 +102,7 @@ pub(crate) struct Loss {
 
 /// The parts of a plan file's envelope that are needed to load it.
 #[derive(Debug, Deserialize)]
-struct File {
+struct PlanFile {
     schema: String,
     cluster: Option<Cluster>,
     data: Plan,
@@ -116,7 +116,7 @@ struct Cluster {
 
 /// A plan loaded from a file, and the cluster that it belongs to.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct SavedPlan {
     pub plan: Plan,
     pub cluster: String,
     pub cluster_id: String,
@@ -124,18 +124,20 @@ pub(crate) struct Kept {
 
 impl Plan {
     /// Converts a plan received from the cluster.
-    pub(crate) fn of_wire(plan: &v1::Plan) -> Result<Self, Failure> {
-        let changes: Option<Vec<Change>> = plan.changes.iter().map(Change::of_wire).collect();
+    pub(crate) fn from_wire(plan: &v1::Plan) -> Result<Self, Failure> {
+        let changes: Option<Vec<Change>> = plan.changes.iter().map(Change::from_wire).collect();
         let Some(changes) = changes else {
-            return Err(Failure::internal("the plan contains a change that this kvctl version does not support")
-                .advice("upgrade this kvctl binary to the cluster's version\nkvctl version"));
+            return Err(Failure::internal(
+                "the plan contains a change that this kvctl version does not support",
+            )
+            .advice("upgrade this kvctl binary to the cluster's version\nkvctl version"));
         };
-        let mut nodes: Vec<Node> = plan.nodes.iter().map(Node::of_wire).collect();
+        let mut nodes: Vec<Node> = plan.nodes.iter().map(Node::from_wire).collect();
         natural::sort_by_name(&mut nodes, |node| &node.name);
         Ok(Self {
             op: None,
             digest: hex(&plan.digest),
-            base: plan.base.as_ref().map(Base::of_wire).unwrap_or_default(),
+            base: plan.base.as_ref().map(BaseLayout::from_wire).unwrap_or_default(),
             changes,
             lines: plan.lines.clone(),
             partition_bits_before: plan.partition_bits_before,
@@ -154,7 +156,7 @@ impl Plan {
             fullest_ratio: plan.fullest_ratio,
             fullest_ratio_next: plan.fullest_ratio_next,
             warnings: plan.warnings.clone(),
-            losses: plan.losses.iter().map(Loss::of_wire).collect(),
+            losses: plan.losses.iter().map(Loss::from_wire).collect(),
             forces: plan.forces.clone(),
             transitions: plan.transitions,
         })
@@ -186,9 +188,9 @@ impl Plan {
     }
 
     /// Returns a plan with no changes.
-    pub(crate) fn of_nothing(view: &ClusterView) -> Self {
+    pub(crate) fn empty(view: &ClusterView) -> Self {
         Self {
-            base: view.layout.as_ref().map(Base::of_wire).unwrap_or_default(),
+            base: view.layout.as_ref().map(BaseLayout::from_wire).unwrap_or_default(),
             partition_bits_before: view.partition_bits,
             partition_bits_after: view.partition_bits,
             zones_distinct: true,
@@ -212,7 +214,7 @@ impl Plan {
     }
 }
 
-impl Kept {
+impl SavedPlan {
     /// Reads a plan file.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let shown = path.display();
@@ -224,7 +226,8 @@ impl Kept {
             _ => Failure::usage(format!("failed to read plan {shown}: {error}")),
         })?;
         let no_plan = |why: String| Failure::usage(format!("{shown} is not a plan")).why(why);
-        let file: File = serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
+        let file: PlanFile =
+            serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
         if file.schema != SCHEMA {
             return Err(no_plan(format!("its schema is {}, not {SCHEMA}", file.schema)));
         }
@@ -239,9 +242,15 @@ impl Kept {
         if id == self.cluster_id {
             return Ok(());
         }
-        let what = format!("the plan is for cluster {}, but the connected cluster is {}", self.cluster, view.name);
+        let what = format!(
+            "the plan is for cluster {}, but the connected cluster is {}",
+            self.cluster, view.name
+        );
         Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", what)
-            .why(format!("the plan's cluster ID is {}, and the connected cluster's ID is {id}", self.cluster_id))
+            .why(format!(
+                "the plan's cluster ID is {}, and the connected cluster's ID is {id}",
+                self.cluster_id
+            ))
             .state("nothing was changed")
             .advice("connect to the plan's cluster with --endpoint or --profile"))
     }
@@ -249,11 +258,11 @@ impl Kept {
 
 /// Writes a plan document to a file atomically.
 pub(crate) fn write(path: &Path, document: &dyn erased_serde::Serialize) -> Result<(), Failure> {
-    write_file(path, crate::output::pretty(document)?.as_bytes())
+    write_file(path, crate::output::json_pretty(document)?.as_bytes())
 }
 
-impl Base {
-    fn of_wire(layout: &v1::LayoutRef) -> Self {
+impl BaseLayout {
+    fn from_wire(layout: &v1::LayoutRef) -> Self {
         Self { id: hex(&layout.id), ring: layout.depth.to_string() }
     }
 }
@@ -279,7 +288,7 @@ impl Node {
         }
     }
 
-    fn of_wire(node: &v1::PlanNode) -> Self {
+    fn from_wire(node: &v1::PlanNode) -> Self {
         let known = |ratio: f64| (ratio > 0.0).then_some(ratio);
         Self {
             name: node.node.clone(),
@@ -311,7 +320,7 @@ impl Loss {
         }
     }
 
-    fn of_wire(loss: &v1::PlanLoss) -> Self {
+    fn from_wire(loss: &v1::PlanLoss) -> Self {
         Self {
             node: loss.node.clone(),
             keyspace: loss.keyspace.clone(),
@@ -391,33 +400,33 @@ pub(crate) mod tests {
             forces: vec!["data-loss".into()],
             ..Default::default()
         };
-        Plan::of_wire(&plan).unwrap()
+        Plan::from_wire(&plan).unwrap()
     }
 
     #[test]
-    fn a_plan_comes_back_from_its_file_as_it_was() {
+    fn plan_round_trips_through_its_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("p.json");
         let view =
             ClusterView { name: "prod".into(), id: vec![7; 16].into(), ..Default::default() };
-        write(&path, &Envelope::of_view(SCHEMA, &view, sample())).unwrap();
-        let kept = Kept::read(&path).unwrap();
-        assert_eq!(kept.plan, sample());
-        assert_eq!(kept.plan.digest_bytes().unwrap(), [0x9f; 16]);
-        assert_eq!(kept.plan.short_name(), "9f9f9f9f");
-        kept.check_cluster(&view).unwrap();
+        write(&path, &Envelope::from_view(SCHEMA, &view, sample())).unwrap();
+        let saved = SavedPlan::read(&path).unwrap();
+        assert_eq!(saved.plan, sample());
+        assert_eq!(saved.plan.digest_bytes().unwrap(), [0x9f; 16]);
+        assert_eq!(saved.plan.short_name(), "9f9f9f9f");
+        saved.check_cluster(&view).unwrap();
         let other = ClusterView { id: vec![8; 16].into(), ..view };
-        assert_eq!(kept.check_cluster(&other).unwrap_err().exit, Exit::Refused);
+        assert_eq!(saved.check_cluster(&other).unwrap_err().exit, Exit::Refused);
     }
 
     #[test]
-    fn what_is_no_plan_is_told_from_what_is_not_there() {
+    fn invalid_plan_file_is_distinguished_from_missing_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("p.json");
-        assert_eq!(Kept::read(&path).unwrap_err().exit, Exit::NotFound);
+        assert_eq!(SavedPlan::read(&path).unwrap_err().exit, Exit::NotFound);
         for text in ["", "{}", r#"{"schema":"kvctl.get/v1","data":{}}"#] {
             std::fs::write(&path, text).unwrap();
-            assert_eq!(Kept::read(&path).unwrap_err().exit, Exit::Usage, "{text}");
+            assert_eq!(SavedPlan::read(&path).unwrap_err().exit, Exit::Usage, "{text}");
         }
     }
 }

@@ -7,8 +7,8 @@ use crate::output::note;
 use std::time::{Duration, Instant};
 
 /// The initial pause between polls. It is short because many operations finish immediately.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_LAST: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of consecutive failures tolerated from a cluster that was reachable. Each failure
 /// has already tried every known node.
@@ -21,9 +21,9 @@ pub(crate) struct Poller {
     failures: u32,
     /// Whether the cluster may not exist yet, in which case polling continues while it is
     /// unavailable.
-    from_the_start: bool,
+    awaits_startup: bool,
     /// The reason for the last failed poll, or empty if the last poll succeeded.
-    unanswered: String,
+    last_error: String,
 }
 
 impl Poller {
@@ -32,22 +32,22 @@ impl Poller {
         let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
         Self {
             deadline,
-            pause: PAUSE_FIRST,
+            pause: PAUSE_MIN,
             failures: 0,
-            from_the_start: false,
-            unanswered: String::new(),
+            awaits_startup: false,
+            last_error: String::new(),
         }
     }
 
     /// Creates a poller for a cluster that may not exist yet. Unreachable and blank nodes are
     /// tolerated until the deadline.
-    pub(crate) fn from_the_start(limit: Option<Duration>) -> Self {
-        Self { from_the_start: true, ..Self::new(limit) }
+    pub(crate) fn awaiting_startup(limit: Option<Duration>) -> Self {
+        Self { awaits_startup: true, ..Self::new(limit) }
     }
 
     /// Returns the reason for the last failed poll.
-    pub(crate) fn unanswered(&self) -> &str {
-        &self.unanswered
+    pub(crate) fn last_error(&self) -> &str {
+        &self.last_error
     }
 
     /// Sleeps until the next poll. Returns false if the deadline has passed.
@@ -56,8 +56,8 @@ impl Poller {
         if left == Some(Duration::ZERO) {
             return false;
         }
-        tokio::time::sleep(self.pause.min(left.unwrap_or(PAUSE_LAST))).await;
-        self.pause = (self.pause * 2).min(PAUSE_LAST);
+        tokio::time::sleep(self.pause.min(left.unwrap_or(PAUSE_MAX))).await;
+        self.pause = (self.pause * 2).min(PAUSE_MAX);
         true
     }
 
@@ -65,7 +65,7 @@ impl Poller {
     /// node causes a switch to another node, and the error is returned only after repeated
     /// failures. When waiting for a cluster to appear, prints the cause, because an address may be
     /// wrong.
-    pub(crate) async fn bear<T>(
+    pub(crate) async fn tolerate<T>(
         &mut self,
         connection: &Connection,
         answer: Result<T, Failure>,
@@ -73,34 +73,34 @@ impl Poller {
         match answer {
             Ok(answer) => {
                 self.failures = 0;
-                self.unanswered.clear();
+                self.last_error.clear();
                 Ok(Some(answer))
             }
-            Err(failure) if self.bears(&failure) => {
-                let why = failure.in_short();
-                if self.from_the_start && self.unanswered != why {
+            Err(failure) if self.is_tolerated(&failure) => {
+                let why = failure.summary();
+                if self.awaits_startup && self.last_error != why {
                     note(connection.settings(), &format!("waiting: {why}"));
                 }
-                self.unanswered = why;
+                self.last_error = why;
                 self.failures = self.failures.saturating_add(1);
-                connection.leave_node().await;
+                connection.switch_node().await;
                 Ok(None)
             }
             Err(failure) => Err(failure),
         }
     }
 
-    fn bears(&self, failure: &Failure) -> bool {
-        match self.from_the_start {
-            true => passes(failure) || failure.code() == "BLANK",
-            false => passes(failure) && self.failures < FAILURES_MAX,
+    fn is_tolerated(&self, failure: &Failure) -> bool {
+        match self.awaits_startup {
+            true => is_transient(failure) || failure.code() == "BLANK",
+            false => is_transient(failure) && self.failures < FAILURES_MAX,
         }
     }
 }
 
 /// Returns whether a failure may go away soon or on another node. A node may not have learned of an
 /// operation yet, and a removed node can no longer be queried.
-fn passes(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
         || matches!(failure.code(), "OP_UNKNOWN" | "REMOVED")
 }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn time_that_is_up_is_not_waited_for() {
+    async fn polling_stops_at_the_deadline() {
         let mut poller = Poller::new(Some(Duration::from_millis(20)));
         let start = Instant::now();
         while poller.pause().await {}
@@ -119,27 +119,30 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_may_not_be_there_yet_is_waited_for_however_often_it_is_not() {
+    fn waiting_for_startup_tolerates_unlimited_failures() {
         let failure = |exit, code| Failure::new(exit, code, "x");
         let unreachable = failure(Exit::Unreachable, "UNREACHABLE");
         let often = |poller| Poller { failures: FAILURES_MAX, ..poller };
-        assert!(Poller::new(None).bears(&unreachable));
-        assert!(!often(Poller::new(None)).bears(&unreachable));
-        let poller = often(Poller::from_the_start(None));
-        assert!(poller.bears(&unreachable) && poller.bears(&failure(Exit::Refused, "BLANK")));
-        assert!(!poller.bears(&failure(Exit::Refused, "CLUSTER_MISMATCH")));
-        assert!(!poller.bears(&failure(Exit::NotFound, "NODE_UNKNOWN")));
+        assert!(Poller::new(None).is_tolerated(&unreachable));
+        assert!(!often(Poller::new(None)).is_tolerated(&unreachable));
+        let poller = often(Poller::awaiting_startup(None));
+        assert!(
+            poller.is_tolerated(&unreachable)
+                && poller.is_tolerated(&failure(Exit::Refused, "BLANK"))
+        );
+        assert!(!poller.is_tolerated(&failure(Exit::Refused, "CLUSTER_MISMATCH")));
+        assert!(!poller.is_tolerated(&failure(Exit::NotFound, "NODE_UNKNOWN")));
     }
 
     #[test]
-    fn only_what_may_pass_is_borne() {
+    fn only_transient_failures_are_tolerated() {
         let failure = |exit, code| Failure::new(exit, code, "x");
-        assert!(passes(&failure(Exit::Unreachable, "CONNECTION_LOST")));
-        assert!(passes(&failure(Exit::TimedOut, "DEADLINE_EXCEEDED")));
-        assert!(passes(&failure(Exit::NotFound, "OP_UNKNOWN")));
-        assert!(passes(&failure(Exit::NotPermitted, "REMOVED")));
-        assert!(!passes(&failure(Exit::NotPermitted, "STRANGER")));
-        assert!(!passes(&failure(Exit::NotFound, "NODE_UNKNOWN")));
-        assert!(!passes(&failure(Exit::Refused, "BLANK")));
+        assert!(is_transient(&failure(Exit::Unreachable, "CONNECTION_LOST")));
+        assert!(is_transient(&failure(Exit::TimedOut, "DEADLINE_EXCEEDED")));
+        assert!(is_transient(&failure(Exit::NotFound, "OP_UNKNOWN")));
+        assert!(is_transient(&failure(Exit::NotPermitted, "REMOVED")));
+        assert!(!is_transient(&failure(Exit::NotPermitted, "STRANGER")));
+        assert!(!is_transient(&failure(Exit::NotFound, "NODE_UNKNOWN")));
+        assert!(!is_transient(&failure(Exit::Refused, "BLANK")));
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn of(answer: &ReplicaAnswer) -> Self {
+    pub(crate) fn from_answer(answer: &ReplicaAnswer) -> Self {
         let verdict = match answer.verdict() {
             Verdict::Unspecified => "unknown",
             Verdict::Match => "match",

@@ -21,7 +21,7 @@ pub(crate) struct Seeds {
 
 impl Seeds {
     /// Extracts the member addresses from a cluster view. Returns `None` for a blank node.
-    pub(crate) fn of_view(view: &ClusterView) -> Option<Self> {
+    pub(crate) fn from_view(view: &ClusterView) -> Option<Self> {
         let addresses: Vec<String> = view.nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
             cluster_id: hex(&view.id),
@@ -47,7 +47,7 @@ impl Seeds {
     }
 
     /// Returns whether the entry is recent enough not to need a refresh.
-    pub(crate) fn fresh(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_fresh(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) < FRESH_MS
     }
 }
@@ -73,6 +73,6 @@ mod tests {
         let swapped = [endpoints[1].clone(), endpoints[0].clone()];
         assert_eq!(Seeds::read(folder.path(), &swapped), Some(seeds.clone()));
         assert_eq!(Seeds::read(folder.path(), &endpoints[..1]), None);
-        assert!(seeds.fresh(60_999) && !seeds.fresh(61_000));
+        assert!(seeds.is_fresh(60_999) && !seeds.is_fresh(61_000));
     }
 }

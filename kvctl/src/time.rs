@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_are_as_date_prints_them() {
+    fn timestamps_match_the_date_command() {
         // date -u -d @SECONDS +%FT%TZ
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),

@@ -1,8 +1,8 @@
 //! Parses a declarative topology file (TOML) and compares it with the cluster.
 
-use crate::args::{ModeArg, Policy};
+use crate::args::{KeyspaceOptions, ModeArg};
 use crate::error::Failure;
-use crate::keyspace::{mode_from_name, mode_name, of_policy};
+use crate::keyspace::{keyspace_from_options, mode_from_name, mode_name};
 use proto::natural;
 use proto::profile::with_port;
 use proto::v1::change::Change as Wanted;
@@ -17,7 +17,7 @@ use std::path::Path;
 const DEFAULT: &str = "default";
 
 /// The replication factor for a keyspace that does not specify one.
-const N: u32 = 3;
+const DEFAULT_N: u32 = 3;
 
 /// A declared topology. An omitted section leaves the cluster unchanged, and anything that a
 /// present section does not list is removed.
@@ -25,15 +25,15 @@ const N: u32 = 3;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Topology {
     spread: Option<u32>,
-    nodes: Option<Vec<Node>>,
-    keyspaces: Option<Vec<Declared>>,
+    nodes: Option<Vec<DeclaredNode>>,
+    keyspaces: Option<Vec<DeclaredKeyspace>>,
 }
 
 /// A declared node. An omitted zone or weight is left unchanged, or takes the default for a new
 /// node.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Node {
+struct DeclaredNode {
     name: String,
     address: String,
     zone: Option<String>,
@@ -44,7 +44,7 @@ struct Node {
 /// keyspace.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Declared {
+struct DeclaredKeyspace {
     name: String,
     n: Option<u32>,
     r: Option<u32>,
@@ -56,12 +56,12 @@ struct Declared {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Difference {
     pub change: Change,
-    pub words: String,
+    pub description: String,
 }
 
 impl Difference {
-    fn new(wanted: Wanted, words: String) -> Self {
-        Self { change: Change { change: Some(wanted) }, words }
+    fn new(desired: Wanted, words: String) -> Self {
+        Self { change: Change { change: Some(desired) }, description: words }
     }
 }
 
@@ -78,9 +78,9 @@ impl Topology {
     fn parse(text: &str) -> Result<Self, String> {
         let topology: Self = toml::from_str(text).map_err(|error| error.to_string())?;
         let nodes = topology.nodes.iter().flatten().map(|node| &node.name);
-        once("node", nodes)?;
+        check_unique("node", nodes)?;
         let keyspaces = topology.keyspaces.iter().flatten();
-        once("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
+        check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
         for mode in keyspaces.filter_map(|keyspace| keyspace.mode.as_deref()) {
             mode_from_name(mode).map_err(|failure| failure.to_string())?;
         }
@@ -118,7 +118,7 @@ impl Topology {
     }
 }
 
-impl Node {
+impl DeclaredNode {
     fn difference(&self, members: &[Member]) -> Option<Difference> {
         let name = self.name.clone();
         let address = with_port(&self.address);
@@ -139,15 +139,15 @@ impl Node {
             address: Some(address).filter(|address| *address != member.address),
         };
         let mut words = format!("~ node {name}");
-        words += &changed("address", &member.address, set.address.as_ref());
-        words += &changed("zone", &member.zone, set.zone.as_ref());
-        words += &changed("weight", &member.weight, set.weight.as_ref());
+        words += &describe_change("address", &member.address, set.address.as_ref());
+        words += &describe_change("zone", &member.zone, set.zone.as_ref());
+        words += &describe_change("weight", &member.weight, set.weight.as_ref());
         let same = set == SetNode { node: name, ..Default::default() };
         (!same).then(|| Difference::new(Wanted::Set(set), words))
     }
 }
 
-impl Declared {
+impl DeclaredKeyspace {
     fn difference(&self, keyspaces: &[Keyspace]) -> Option<Difference> {
         let name = self.name.clone();
         let mode = self.mode.as_deref().and_then(|mode| mode_from_name(mode).ok());
@@ -157,11 +157,17 @@ impl Declared {
                 Mode::Linearizable => ModeArg::Linearizable,
                 Mode::Sloppy | Mode::Unspecified => ModeArg::Sloppy,
             });
-            let policy = Policy { n: self.n, r: self.r, w: self.w, mode, ..Policy::default() };
-            let made = of_policy(&name, &policy, N);
-            let (n, r, w, mode) = (made.n, made.r, made.w, mode_name(made.mode()));
+            let policy = KeyspaceOptions {
+                n: self.n,
+                r: self.r,
+                w: self.w,
+                mode,
+                ..KeyspaceOptions::default()
+            };
+            let created = keyspace_from_options(&name, &policy, DEFAULT_N);
+            let (n, r, w, mode) = (created.n, created.r, created.w, mode_name(created.mode()));
             let words = format!("+ keyspace {name} N={n} R={r} W={w} {mode}");
-            return Some(Difference::new(Wanted::CreateKeyspace(made), words));
+            return Some(Difference::new(Wanted::CreateKeyspace(created), words));
         };
         let set = SetKeyspace {
             name: name.clone(),
@@ -171,21 +177,21 @@ impl Declared {
             mode: mode.filter(|mode| *mode != is.mode()).map(|mode| mode as i32),
         };
         let mut words = format!("~ keyspace {name}");
-        words += &changed("N", &is.n, set.n.as_ref());
-        words += &changed("R", &is.r, set.r.as_ref());
-        words += &changed("W", &is.w, set.w.as_ref());
+        words += &describe_change("N", &is.n, set.n.as_ref());
+        words += &describe_change("R", &is.r, set.r.as_ref());
+        words += &describe_change("W", &is.w, set.w.as_ref());
         let mode = set.mode.map(|_| mode_name(set.mode()));
-        words += &changed("mode", &mode_name(is.mode()), mode.as_ref());
+        words += &describe_change("mode", &mode_name(is.mode()), mode.as_ref());
         let same = set == SetKeyspace { name, ..Default::default() };
         (!same).then(|| Difference::new(Wanted::SetKeyspace(set), words))
     }
 }
 
-fn changed<T: std::fmt::Display>(what: &str, is: &T, wanted: Option<&T>) -> String {
-    wanted.map_or_else(String::new, |wanted| format!(" {what} {is} -> {wanted}"))
+fn describe_change<T: std::fmt::Display>(what: &str, is: &T, desired: Option<&T>) -> String {
+    desired.map_or_else(String::new, |desired| format!(" {what} {is} -> {desired}"))
 }
 
-fn once<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> Result<(), String> {
+fn check_unique<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     match names.find(|name| !seen.insert(*name)) {
         Some(twice) => Err(format!("{noun} {twice} is listed twice")),
@@ -221,14 +227,14 @@ mod tests {
         }
     }
 
-    fn words(text: &str) -> Vec<String> {
+    fn describe_differences(text: &str) -> Vec<String> {
         let found = Topology::parse(text).unwrap().differences(&layout());
-        found.into_iter().map(|difference| difference.words).collect()
+        found.into_iter().map(|difference| difference.description).collect()
     }
 
     #[test]
-    fn what_is_as_declared_differs_in_nothing() {
-        assert_eq!(words(""), [""; 0], "omitted sections must cause no changes");
+    fn matching_topology_has_no_differences() {
+        assert_eq!(describe_differences(""), [""; 0], "omitted sections must cause no changes");
         let same = r#"
             spread = 2
             nodes = [{ name = "n1", address = "n1", zone = "a", weight = 1 }, { name = "n2", address = "n2:7400" }]
@@ -239,11 +245,11 @@ mod tests {
             [[keyspaces]]
             name = "logs"
         "#;
-        assert_eq!(words(same), [""; 0]);
+        assert_eq!(describe_differences(same), [""; 0]);
     }
 
     #[test]
-    fn who_is_listed_comes_who_is_not_goes_and_what_differs_is_set() {
+    fn differences_add_remove_and_update_to_match_the_file() {
         let other = r#"
             spread = 3
             nodes = [{ name = "n1", address = "n1", zone = "c", weight = 2 }, { name = "n3", address = "n3" }]
@@ -263,7 +269,7 @@ mod tests {
             "~ keyspace logs R 2 -> 1",
             "~ spread 2 -> 3",
         ];
-        assert_eq!(words(other), expected);
+        assert_eq!(describe_differences(other), expected);
         let found = Topology::parse(other).unwrap().differences(&layout());
         let set =
             SetNode { node: "n1".into(), weight: Some(2), zone: Some("c".into()), address: None };
@@ -273,12 +279,12 @@ mod tests {
     }
 
     #[test]
-    fn the_default_keyspace_stays_though_it_is_not_listed() {
-        assert_eq!(words("keyspaces = []"), ["- keyspace logs"]);
+    fn default_keyspace_is_kept_even_if_unlisted() {
+        assert_eq!(describe_differences("keyspaces = []"), ["- keyspace logs"]);
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn invalid_topology_is_rejected() {
         for bad in [
             "colour = 1",
             "nodes = [{ name = \"n1\" }]",

@@ -23,7 +23,7 @@ use tokio::io::AsyncReadExt;
 pub(crate) const SENDABLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64 * 1024;
 
 /// Reads the value of a put from its single source.
-pub(crate) async fn of_put(put: &mut Put) -> Result<Bytes, Failure> {
+pub(crate) async fn read_put_value(put: &mut Put) -> Result<Bytes, Failure> {
     let literal = put.value.take();
     let flags = put.value_file.is_some() || put.value_b64.is_some() || put.value_hex.is_some();
     if literal.is_some() && flags {
@@ -31,10 +31,10 @@ pub(crate) async fn of_put(put: &mut Put) -> Result<Bytes, Failure> {
     }
     let value: Bytes = match (literal, &put.value_file, &put.value_b64, &put.value_hex) {
         (Some(value), ..) => value.into_vec().into(),
-        (_, Some(path), ..) if path.as_os_str() != "-" => file(path).await?,
+        (_, Some(path), ..) if path.as_os_str() != "-" => read_file(path).await?,
         (_, _, Some(text), _) => from_base64(text)?.into(),
         (_, _, _, Some(text)) => from_hex(text)?.into(),
-        _ => stdin(put.value_file.is_some()).await?,
+        _ => read_stdin(put.value_file.is_some()).await?,
     };
     check_size(value.len())?;
     Ok(value)
@@ -124,15 +124,17 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     proto::file::write(path, bytes, 0o666).map_err(|error| Failure::file(path, &error))
 }
 
-async fn file(path: &Path) -> Result<Bytes, Failure> {
+async fn read_file(path: &Path) -> Result<Bytes, Failure> {
     match tokio::fs::read(path).await {
         Ok(bytes) => Ok(bytes.into()),
-        Err(error) => Err(Failure::usage(format!("failed to read value file {}: {error}", path.display()))),
+        Err(error) => {
+            Err(Failure::usage(format!("failed to read value file {}: {error}", path.display())))
+        }
     }
 }
 
-async fn stdin(asked_for: bool) -> Result<Bytes, Failure> {
-    if !asked_for && let Some(why) = no_value() {
+async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
+    if !is_explicit && let Some(why) = stdin_rejection_reason() {
         return Err(Failure::usage("no value was given")
             .why(why)
             .advice("kvctl put KEY VALUE\nkvctl put KEY < FILE"));
@@ -149,7 +151,7 @@ async fn stdin(asked_for: bool) -> Result<Bytes, Failure> {
 /// Returns the reason why stdin cannot be the intended value: it is a terminal, the null device, or
 /// a file that another process is reading. A pipe is always accepted, because its purpose cannot be
 /// determined.
-fn no_value() -> Option<&'static str> {
+fn stdin_rejection_reason() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");
     }
@@ -161,8 +163,9 @@ fn no_value() -> Option<&'static str> {
     }
     // The file position is shared with the process that opened the file.
     let read_before = found.is_file() && stdin.stream_position().is_ok_and(|at| at > 0);
-    read_before
-        .then_some("standard input is a partly read file, such as the input of an enclosing shell loop")
+    read_before.then_some(
+        "standard input is a partly read file, such as the input of an enclosing shell loop",
+    )
 }
 
 #[cfg(test)]
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_hex_or_base64_is_a_usage_error() {
+    fn invalid_hex_or_base64_is_a_usage_error() {
         for bad in ["a", "zz", "0x00", "é"] {
             assert_eq!(from_hex(bad).unwrap_err().exit, Exit::Usage, "{bad}");
         }
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_value_is_refused() {
+    fn corrupt_value_is_rejected() {
         let mut sibling = Sibling {
             value: Bytes::from_static(b"value"),
             checksum: crc32fast::hash(b"keyvalue"),
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_is_one_line_of_text_or_nothing() {
+    fn preview_is_one_line_of_text_or_empty() {
         assert_eq!(preview(b"a\nb"), "a b");
         assert_eq!(preview(b"a\x1b[2J"), "");
         assert_eq!(preview(&[b'x'; 41]), format!("{}…", "x".repeat(40)));

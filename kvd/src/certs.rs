@@ -18,59 +18,59 @@ use std::time::{Duration, SystemTime};
 
 /// How far certificates are backdated, so that they are valid on machines whose clocks are slightly
 /// behind.
-const BEFORE: Duration = Duration::from_secs(3600);
+const BACKDATE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 3650;
 
 /// The paths of a certificate and its private key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Made {
+pub struct CertPaths {
     /// Path of the certificate.
     pub cert: PathBuf,
     /// Path of the private key.
     pub key: PathBuf,
 }
 
-impl Made {
+impl CertPaths {
     /// Returns the paths for `name` in `dir`. The files need not exist.
-    pub fn of(dir: &Path, name: &str) -> Self {
+    pub fn new(dir: &Path, name: &str) -> Self {
         Self { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) }
     }
 }
 
 /// Generates the requested certificates and prints how to use them.
 pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
-    let or = |given: &[String], usual: &[&str]| match given {
-        [] => usual.iter().map(|name| (*name).to_owned()).collect(),
+    let or = |given: &[String], defaults: &[&str]| match given {
+        [] => defaults.iter().map(|name| (*name).to_owned()).collect(),
         given => given.to_vec(),
     };
     let nodes: Vec<String> = or(&flags.nodes, &["n1", "n2", "n3"]);
     let clients: Vec<String> = or(&flags.clients, &["admin"]);
-    make(&flags.out, &nodes, &flags.hosts, &clients, flags.days)?;
+    generate(&flags.out, &nodes, &flags.hosts, &clients, flags.days)?;
     let shown = |file: PathBuf| quoted(&file.display().to_string());
     let files = |name: &str| {
-        let Made { cert, key } = Made::of(&flags.out, name);
+        let CertPaths { cert, key } = CertPaths::new(&flags.out, name);
         (shown(cert), shown(key))
     };
     let (ca, ca_key) = files("ca");
-    let mut made =
+    let mut output =
         format!("CA        {ca}  (keep {ca_key} secret: it can issue node certificates)\n");
     for (cert, key) in nodes.iter().map(|name| files(name)) {
-        made += &format!("node      kvd --tls-ca {ca} --tls-cert {cert} --tls-key {key}\n");
+        output += &format!("node      kvd --tls-ca {ca} --tls-cert {cert} --tls-key {key}\n");
     }
     for (cert, key) in clients.iter().map(|name| files(name)) {
-        made +=
+        output +=
             &format!("client    kvctl --tls-ca {ca} --tls-cert {cert} --tls-key {key} status\n");
     }
     // The certificates have been written, so a failure to print is not an error.
-    let _ = std::io::stdout().write_all(made.as_bytes());
+    let _ = std::io::stdout().write_all(output.as_bytes());
     Ok(())
 }
 
 /// Generates node and client certificates in `dir`. Also generates the CA that signs them, unless
 /// it already exists.
-pub fn make(
+pub fn generate(
     dir: &Path,
     nodes: &[String],
     hosts: &[String],
@@ -80,18 +80,21 @@ pub fn make(
     for name in nodes.iter().chain(clients) {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if name.is_empty() || name.starts_with('.') || !name.chars().all(plain) {
-            bail!("invalid certificate name {name:?}: use only letters, digits, '-', '_' and '.', \
-                 and do not start with '.'");
+            bail!(
+                "invalid certificate name {name:?}: use only letters, digits, '-', '_' and '.', \
+                 and do not start with '.'"
+            );
         }
         if name == "ca" || nodes.iter().chain(clients).filter(|other| *other == name).count() > 1 {
             bail!("duplicate certificate name {name:?}: names must be unique, and ca is reserved");
         }
     }
-    fs::create_dir_all(dir).with_context(|| format!("cannot create directory {}", dir.display()))?;
-    let issuer = ca(dir)?;
+    fs::create_dir_all(dir)
+        .with_context(|| format!("cannot create directory {}", dir.display()))?;
+    let issuer = load_or_create_ca(dir)?;
     for name in nodes {
-        let usual = [NODE_NAME, name, "localhost", "127.0.0.1", "::1"];
-        let mut names: Vec<String> = usual.iter().map(|name| (*name).to_owned()).collect();
+        let defaults = [NODE_NAME, name, "localhost", "127.0.0.1", "::1"];
+        let mut names: Vec<String> = defaults.iter().map(|name| (*name).to_owned()).collect();
         names.extend(hosts.iter().cloned());
         sign(dir, &issuer, name, names, days)?;
     }
@@ -102,15 +105,15 @@ pub fn make(
 }
 
 /// Loads the CA from `dir`, or generates one if none exists.
-fn ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
-    let Made { cert, key } = Made::of(dir, "ca");
+fn load_or_create_ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
+    let CertPaths { cert, key } = CertPaths::new(dir, "ca");
     if cert.exists() {
-        let of = |path: &Path| {
+        let read = |path: &Path| {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
-        let pair = KeyPair::from_pem(&of(&key)?)
+        let pair = KeyPair::from_pem(&read(&key)?)
             .with_context(|| format!("{} is not a valid private key", key.display()))?;
-        return Issuer::from_ca_cert_pem(&of(&cert)?, pair)
+        return Issuer::from_ca_cert_pem(&read(&cert)?, pair)
             .with_context(|| format!("{} is not a valid CA certificate", cert.display()));
     }
     let mut params = params(Vec::new(), CA_DAYS)?;
@@ -120,9 +123,9 @@ fn ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let name = format!("kvd development CA {:08x}", clock::random_u64() as u32);
     params.distinguished_name.push(DnType::CommonName, name);
     let pair = KeyPair::generate()?;
-    let made = params.self_signed(&pair)?;
+    let output = params.self_signed(&pair)?;
     write(&key, &pair.serialize_pem(), 0o600)?;
-    write(&cert, &made.pem(), 0o644)?;
+    write(&cert, &output.pem(), 0o644)?;
     Ok(Issuer::new(params, pair))
 }
 
@@ -143,17 +146,17 @@ fn sign(
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     let pair = KeyPair::generate()?;
-    let made = params.signed_by(&pair, issuer)?;
-    let files = Made::of(dir, name);
+    let output = params.signed_by(&pair, issuer)?;
+    let files = CertPaths::new(dir, name);
     write(&files.key, &pair.serialize_pem(), 0o600)?;
-    write(&files.cert, &made.pem(), 0o644)
+    write(&files.cert, &output.pem(), 0o644)
 }
 
 fn params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let now = SystemTime::UNIX_EPOCH + Duration::from_millis(clock::now_ms());
-    params.not_before = (now - BEFORE).into();
+    params.not_before = (now - BACKDATE).into();
     params.not_after = (now + DAY * days).into();
     Ok(params)
 }

@@ -1,8 +1,8 @@
 //! Runs the command that the arguments select.
 
-use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, shown};
+use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, inspect};
 use crate::{certs, dev, server};
-use kvd_runtime::threads::workers;
+use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
 
@@ -10,22 +10,22 @@ use std::process::ExitCode;
 /// configuration, and 1 for any other failure.
 pub fn run() -> ExitCode {
     let cli = Cli::read();
-    let _end = stderr::begin();
+    let _end = stderr::start();
     match cli.command {
         Some(Command::Dev(flags)) => finish(block_on(dev::run(flags))),
         Some(Command::Certs { what: CertsCommand::Dev(flags) }) => finish(certs::run(&flags)),
-        Some(Command::Config { what }) => match shown::run(what) {
+        Some(Command::Config { what }) => match inspect::run(what) {
             Err(error) if error.is::<ConfigError>() => fail(&error, 2),
             outcome => finish(outcome),
         },
         None => match Config::resolve(cli.flags) {
-            Ok(config) => node(config),
+            Ok(config) => run_node(config),
             Err(error) => fail(&error, 2),
         },
     }
 }
 
-fn node(config: Config) -> ExitCode {
+fn run_node(config: Config) -> ExitCode {
     if let Err(error) = logging::start(config.log_format, &config.log) {
         return fail(&error, 2);
     }
@@ -34,8 +34,8 @@ fn node(config: Config) -> ExitCode {
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut threads = tokio::runtime::Builder::new_multi_thread();
-    threads.on_thread_unpark(preemption::follow);
-    let runtime = threads.enable_all().worker_threads(workers()).build()?;
+    threads.on_thread_unpark(preemption::apply_policy);
+    let runtime = threads.enable_all().worker_threads(worker_count()).build()?;
     let outcome = runtime.block_on(work);
     // Do not wait for the runtime's threads, because one that is reading standard input never
     // exits.
@@ -51,6 +51,6 @@ fn finish(outcome: anyhow::Result<()>) -> ExitCode {
 }
 
 fn fail(error: &dyn std::fmt::Display, code: u8) -> ExitCode {
-    stderr::say(&format!("kvd: {error}"));
+    stderr::print_line(&format!("kvd: {error}"));
     ExitCode::from(code)
 }

@@ -2,14 +2,14 @@
 //!
 //! In increasing order of precedence: built-in defaults, file (TOML), environment (`KVD_…`), flags.
 
+pub mod inspect;
 mod memory;
-pub mod shown;
 
 use clap::{Args, Parser, Subcommand};
 use kvd_core::membership::feature::Level;
 use kvd_maintenance::admin::disk::Watermarks;
 use kvd_maintenance::repair::gc;
-use kvd_maintenance::repair::scrub::Pace;
+use kvd_maintenance::repair::scrub::ScrubConfig;
 use kvd_net::listener::Limits;
 use kvd_net::listener::browser::{AllowedHosts, AllowedOrigins};
 use kvd_net::tls::TlsFiles;
@@ -148,13 +148,13 @@ pub struct Flags {
     pub config: Option<PathBuf>,
     /// Address to listen on. Default: 127.0.0.1:7400.
     #[arg(long, env = "KVD_LISTEN", value_name = "IP:PORT")]
-    pub listen: Option<Listen>,
+    pub listen: Option<ListenAddress>,
     /// Address that other nodes use to reach this node, if it differs from the listen address.
     #[arg(long, env = "KVD_ADVERTISE", value_name = "HOST:PORT")]
-    pub advertise: Option<Advertise>,
+    pub advertise: Option<AdvertisedAddress>,
     /// Additional address that serves /metrics, /healthz and /readyz without TLS or access control.
     #[arg(long, env = "KVD_METRICS_LISTEN", value_name = "IP:PORT")]
-    pub metrics_listen: Option<Listen>,
+    pub metrics_listen: Option<ListenAddress>,
     /// Data directory, created if it does not exist. Default: kvd-data.
     #[arg(long, env = "KVD_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -179,7 +179,7 @@ pub struct Flags {
     /// Interval between automatic scrubs, which verify every stored record, such as 12h, 7d or off.
     /// Default: 7d.
     #[arg(long, env = "KVD_SCRUB_EVERY", value_name = "TIME")]
-    pub scrub_every: Option<Cycle>,
+    pub scrub_every: Option<Interval>,
     /// Maximum scrub rate, in MiB per second. Default: 64.
     #[arg(long, env = "KVD_SCRUB_MIB_PER_SECOND", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub scrub_mib_per_second: Option<u32>,
@@ -191,12 +191,12 @@ pub struct Flags {
     /// Interval between automatic anti-entropy repairs with each peer, such as 30s, 10m or off.
     /// Default: 10m.
     #[arg(long, env = "KVD_REPAIR_EVERY", value_name = "TIME")]
-    pub repair_every: Option<Cycle>,
+    pub repair_every: Option<Interval>,
     /// Tombstone grace period, such as 10m, 1d or off. A tombstone is removed after every primary
     /// replica has held it for this long with no hints pending for its key. Use less than 2m only
     /// in tests, because an in-flight request could resurrect deleted data. Default: 10m.
     #[arg(long, env = "KVD_GC_AFTER", value_name = "TIME")]
-    pub gc_after: Option<Cycle>,
+    pub gc_after: Option<Interval>,
     /// Highest protocol level to announce, 2 or more. The cluster cannot activate a higher level while
     /// this is set, which keeps a rollback possible. No limit by default.
     #[arg(long, env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
@@ -233,7 +233,7 @@ pub struct Flags {
     /// Maximum lifetime of client and peer connections. Connections are then re-established with
     /// the current certificates. Default: 1h.
     #[arg(long, env = "KVD_CONNECTION_AGE", value_name = "TIME")]
-    pub connection_age: Option<Cycle>,
+    pub connection_age: Option<Interval>,
     /// Maximum total number of client connections. Default: 4096.
     #[arg(long, env = "KVD_CONNECTIONS_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connections_max: Option<u32>,
@@ -267,10 +267,10 @@ pub struct Flags {
 /// The contents of a configuration file. The keys match the fields of [`Flags`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    listen: Option<Listen>,
-    advertise: Option<Advertise>,
-    metrics_listen: Option<Listen>,
+struct ConfigFile {
+    listen: Option<ListenAddress>,
+    advertise: Option<AdvertisedAddress>,
+    metrics_listen: Option<ListenAddress>,
     data_dir: Option<PathBuf>,
     #[serde(default, deserialize_with = "cache_mib")]
     cache_mib: Option<u32>,
@@ -282,13 +282,13 @@ struct File {
     disk_warn_percent: Option<u8>,
     #[serde(default, deserialize_with = "disk_full_percent")]
     disk_full_percent: Option<u8>,
-    scrub_every: Option<Cycle>,
+    scrub_every: Option<Interval>,
     #[serde(default, deserialize_with = "scrub_mib_per_second")]
     scrub_mib_per_second: Option<u32>,
     #[serde(default, deserialize_with = "transfer_mib_per_second")]
     transfer_mib_per_second: Option<u32>,
-    repair_every: Option<Cycle>,
-    gc_after: Option<Cycle>,
+    repair_every: Option<Interval>,
+    gc_after: Option<Interval>,
     protocol_level_max: Option<u32>,
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
@@ -298,7 +298,7 @@ struct File {
     insecure: Option<bool>,
     allowed_origins: Option<AllowedOrigins>,
     allowed_hosts: Option<AllowedHosts>,
-    connection_age: Option<Cycle>,
+    connection_age: Option<Interval>,
     #[serde(default, deserialize_with = "connections_max")]
     connections_max: Option<u32>,
     #[serde(default, deserialize_with = "connections_per_address_max")]
@@ -333,7 +333,7 @@ pub struct Config {
     /// The disk usage thresholds for warning and for rejecting puts.
     pub watermarks: Watermarks,
     /// The scrub interval and rate limit.
-    pub scrub: Pace,
+    pub scrub: ScrubConfig,
     /// Maximum rate at which this node fetches data during rebalancing, in bytes per second.
     pub transfer_bytes_per_second: u64,
     /// Interval between anti-entropy rounds with each peer, or `None` to disable them.
@@ -385,7 +385,7 @@ impl Config {
     /// the defaults.
     pub fn resolve(flags: Flags) -> Result<Self, ConfigError> {
         let file = flags.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        let file = file.within(platform::memory_limit_bytes());
+        let file = file.with_memory_limit(platform::memory_limit_bytes());
         let listen = flags.listen.or(file.listen).map_or(default_listen(), |listen| listen.0);
         let advertise = flags.advertise.or(file.advertise).map(|advertise| advertise.0);
         if advertise.is_none() && listen.ip().is_unspecified() {
@@ -465,8 +465,8 @@ impl Config {
                 warn: flags.disk_warn_percent.or(file.disk_warn_percent).unwrap_or(85),
                 full: flags.disk_full_percent.or(file.disk_full_percent).unwrap_or(95),
             },
-            scrub: Pace {
-                every: flags.scrub_every.or(file.scrub_every).unwrap_or_default().0,
+            scrub: ScrubConfig {
+                interval: flags.scrub_every.or(file.scrub_every).unwrap_or_default().0,
                 bytes_per_second: u64::from(
                     flags.scrub_mib_per_second.or(file.scrub_mib_per_second).unwrap_or(64),
                 ) * 1024
@@ -477,7 +477,10 @@ impl Config {
             ) * 1024
                 * 1024,
             repair_every: flags.repair_every.or(file.repair_every).map_or(REPAIR_EVERY, |it| it.0),
-            gc_after: flags.gc_after.or(file.gc_after).map_or(Some(gc::AFTER), |it| it.0),
+            gc_after: flags
+                .gc_after
+                .or(file.gc_after)
+                .map_or(Some(gc::DEFAULT_GRACE_PERIOD), |it| it.0),
             protocol_level,
             // An empty filter would disable logging, so treat it as unset. Use `off` to disable
             // logging.
@@ -510,52 +513,56 @@ fn default_listen() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], proto::DEFAULT_PORT))
 }
 
-fn read_file(path: &Path) -> Result<File, ConfigError> {
+fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
     let text =
         std::fs::read_to_string(path).map_err(|error| ConfigError::Read(path.to_owned(), error))?;
     toml::from_str(&text).map_err(|error| ConfigError::Parse(path.to_owned(), error.to_string()))
 }
 
-fn cache_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "cache_mib", 1_048_576)
+fn cache_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "cache_mib", 1_048_576)
 }
 
-fn disk_warn_percent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
-    Ok(whole(from, "disk_warn_percent", 100)?.map(|percent| percent as u8))
+fn disk_warn_percent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
+    Ok(bounded_integer(deserializer, "disk_warn_percent", 100)?.map(|percent| percent as u8))
 }
 
-fn disk_full_percent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
-    Ok(whole(from, "disk_full_percent", 101)?.map(|percent| percent as u8))
+fn disk_full_percent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
+    Ok(bounded_integer(deserializer, "disk_full_percent", 101)?.map(|percent| percent as u8))
 }
 
-fn write_buffer_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "write_buffer_mib", 65_536)
+fn write_buffer_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "write_buffer_mib", 65_536)
 }
 
-fn hint_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "hint_mib", 16_777_216)
+fn hint_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "hint_mib", 16_777_216)
 }
 
-fn transfer_mib_per_second<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "transfer_mib_per_second", 65_536)
+fn transfer_mib_per_second<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "transfer_mib_per_second", 65_536)
 }
 
-fn connections_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "connections_max", 1_000_000)
+fn connections_max<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "connections_max", 1_000_000)
 }
 
 fn connections_per_address_max<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    whole(from, "connections_per_address_max", 1_000_000)
+    bounded_integer(deserializer, "connections_per_address_max", 1_000_000)
 }
 
-fn connects_per_second_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "connects_per_second_max", 1_000_000)
+fn connects_per_second_max<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "connects_per_second_max", 1_000_000)
 }
 
-fn client_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    match whole(from, "client_mib", 1_048_576)? {
+fn client_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    match bounded_integer(deserializer, "client_mib", 1_048_576)? {
         Some(mib @ ..64) => {
             Err(de::Error::custom(format!("client_mib must be between 64 and 1048576, got {mib}")))
         }
@@ -563,24 +570,26 @@ fn client_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Erro
     }
 }
 
-fn log_slow_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    match u32::deserialize(from)? {
+fn log_slow_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    match u32::deserialize(deserializer)? {
         ms @ ..=60_000 => Ok(Some(ms)),
         ms => Err(de::Error::custom(format!("log_slow_ms must be between 0 and 60000, got {ms}"))),
     }
 }
 
-fn scrub_mib_per_second<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    whole(from, "scrub_mib_per_second", 65_536)
+fn scrub_mib_per_second<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    bounded_integer(deserializer, "scrub_mib_per_second", 65_536)
 }
 
 /// Deserializes an integer between 1 and `max`.
-fn whole<'de, D: Deserializer<'de>>(
-    from: D,
+fn bounded_integer<'de, D: Deserializer<'de>>(
+    deserializer: D,
     name: &str,
     max: u32,
 ) -> Result<Option<u32>, D::Error> {
-    match u32::deserialize(from)? {
+    match u32::deserialize(deserializer)? {
         number if (1..=max).contains(&number) => Ok(Some(number)),
         other => Err(de::Error::custom(format!("{name} must be between 1 and {max}, got {other}"))),
     }
@@ -588,9 +597,9 @@ fn whole<'de, D: Deserializer<'de>>(
 
 /// An address to listen on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Listen(SocketAddr);
+pub struct ListenAddress(SocketAddr);
 
-impl FromStr for Listen {
+impl FromStr for ListenAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -602,9 +611,9 @@ impl FromStr for Listen {
 
 /// An address at which other nodes can reach this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Advertise(String);
+pub struct AdvertisedAddress(String);
 
-impl FromStr for Advertise {
+impl FromStr for AdvertisedAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -619,15 +628,15 @@ impl FromStr for Advertise {
 
 /// A configurable interval, or `None` if it is set to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cycle(Option<Duration>);
+pub struct Interval(Option<Duration>);
 
-impl Default for Cycle {
+impl Default for Interval {
     fn default() -> Self {
         Self(Some(Duration::from_secs(7 * 24 * 3600)))
     }
 }
 
-impl FromStr for Cycle {
+impl FromStr for Interval {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -637,10 +646,10 @@ impl FromStr for Cycle {
         let allowed = Duration::from_secs(1)..=Duration::from_secs(36_500 * 86_400);
         match proto::duration::parse(text).filter(|interval| allowed.contains(interval)) {
             Some(interval) => Ok(Self(Some(interval))),
-            None => {
-                Err(format!("{text:?} is not a valid duration: expected 1s to 36500d, such as 12h or 7d, \
-                     or off"))
-            }
+            None => Err(format!(
+                "{text:?} is not a valid duration: expected 1s to 36500d, such as 12h or 7d, \
+                     or off"
+            )),
         }
     }
 }
@@ -667,17 +676,17 @@ macro_rules! deserialize_from_text {
     )*};
 }
 
-deserialize_from_text!(Listen, Advertise, Cycle);
+deserialize_from_text!(ListenAddress, AdvertisedAddress, Interval);
 
 #[cfg(test)]
 #[path = "../../tests/src/documented_commands.rs"]
-mod said;
+mod documented_commands;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn file(text: &str) -> (tempfile::TempDir, Flags) {
+    fn flags_with_config_file(text: &str) -> (tempfile::TempDir, Flags) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kvd.toml");
         std::fs::write(&path, text).unwrap();
@@ -685,8 +694,8 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_file_and_the_file_over_defaults() {
-        let (_dir, flags) = file("listen = \"127.0.0.1:9000\"\ncache_mib = 7\n");
+    fn flags_override_file_and_file_overrides_defaults() {
+        let (_dir, flags) = flags_with_config_file("listen = \"127.0.0.1:9000\"\ncache_mib = 7\n");
         let flags = Flags { listen: Some("127.0.0.1:9001".parse().unwrap()), ..flags };
         let config = Config::resolve(flags).unwrap();
         assert_eq!(config.listen.port(), 9001);
@@ -695,24 +704,27 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_names_file_line_key_and_what_is_allowed() {
+    fn invalid_value_error_names_file_line_key_and_allowed_range() {
         for (text, expected) in [
             ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "is not IP:PORT"][..]),
             ("listne = 1\n", &["line 1", "listne", "listen"]),
             ("cache_mib = 0\n", &["line 1", "cache_mib must be between 1 and 1048576"]),
             ("scrub_every = \"soon\"\n", &["line 1", "\"soon\" is not a valid duration"]),
-            ("scrub_mib_per_second = 0\n", &["line 1", "scrub_mib_per_second must be between 1 and 65536"]),
+            (
+                "scrub_mib_per_second = 0\n",
+                &["line 1", "scrub_mib_per_second must be between 1 and 65536"],
+            ),
         ] {
-            let (_dir, flags) = file(text);
+            let (_dir, flags) = flags_with_config_file(text);
             let error = Config::resolve(flags).unwrap_err().to_string();
             assert!(expected.iter().all(|part| error.contains(part)), "{error}");
         }
     }
 
     #[test]
-    fn a_cycle_is_read_as_people_write_it() {
+    fn interval_parses_common_duration_formats() {
         let seconds = |text: &str| {
-            let cycle = text.parse::<Cycle>().ok()?;
+            let cycle = text.parse::<Interval>().ok()?;
             Some(cycle.0.map(|every| every.as_secs()))
         };
         for (text, expected) in
@@ -725,11 +737,11 @@ mod tests {
         for bad in ["", "7", "d", "0d", "-1d", "500ms", "36501d", "1w", "99999999999d"] {
             assert_eq!(seconds(bad), None, "{bad}");
         }
-        assert_eq!(Cycle::default(), "7d".parse().unwrap());
+        assert_eq!(Interval::default(), "7d".parse().unwrap());
     }
 
     #[test]
-    fn what_others_can_reach_is_secured_or_said_to_be_insecure() {
+    fn non_loopback_address_requires_tls_or_insecure_flag() {
         let why = |flags: Flags| Config::resolve(flags).unwrap_err().to_string();
         let open = Flags { listen: Some("10.0.0.1:7400".parse().unwrap()), ..Default::default() };
         assert!(why(open.clone()).contains("--insecure"));
@@ -749,29 +761,29 @@ mod tests {
     }
 
     #[test]
-    fn every_kvd_that_users_are_told_to_type_is_understood() {
+    fn every_documented_kvd_command_parses() {
         use clap::error::ErrorKind::MissingRequiredArgument;
-        let mut said = said::everywhere("kvd");
+        let mut commands = documented_commands::find_all("kvd");
         // Any other word after `kvd` is prose about the program, and `-p kvd` is a cargo argument.
-        said.retain(|it| {
+        commands.retain(|it| {
             it.words[1].starts_with('-') || ["dev", "certs", "config"].contains(&&*it.words[1])
         });
-        said.retain(|it| it.before != "-p");
-        said::assert_understood(&said, 5, |it| {
+        commands.retain(|it| it.before != "-p");
+        documented_commands::assert_all_parse(&commands, 5, |it| {
             // A `format!` placeholder after `--listen` stands for an address.
             let words = it.words.iter().enumerate().map(|(at, word)| match at.checked_sub(1) {
                 Some(before) if it.words[before] == "--listen" && word == "1" => "127.0.0.1:7400",
                 _ => word,
             });
             match Cli::try_parse_from(words) {
-                Err(error) if it.is_named && error.kind() == MissingRequiredArgument => Ok(()),
+                Err(error) if it.is_inline && error.kind() == MissingRequiredArgument => Ok(()),
                 parsed => parsed.map(drop),
             }
         });
     }
 
     #[test]
-    fn listening_everywhere_needs_an_address_to_tell_the_others() {
+    fn wildcard_listen_address_requires_advertise() {
         let listen = Some("0.0.0.0:7400".parse().unwrap());
         let flags = Flags { listen, insecure: Some(true), ..Default::default() };
         assert!(Config::resolve(flags.clone()).unwrap_err().to_string().contains("--advertise"));

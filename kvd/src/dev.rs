@@ -4,7 +4,7 @@
 use crate::certs;
 use crate::config::DevFlags;
 use anyhow::{Context, anyhow, bail};
-use kvd_runtime::stderr::say;
+use kvd_runtime::stderr::print_line;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::shell::quoted;
@@ -28,18 +28,18 @@ const CLUSTER_NAME: &str = "dev";
 const CERTS_DAYS: u32 = 365;
 
 /// Timeout for a node to respond after it is started.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for the nodes to exit after they are asked to stop.
-const STOP_MAX: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for asking the other nodes whether a node that exited was removed from the cluster.
-const TELL_MAX: Duration = Duration::from_secs(1);
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that a dev cluster was created with. They are persisted because the stored layout
 /// contains the node addresses.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Made {
+struct DevSettings {
     nodes: u16,
     base_port: u16,
     zones: u16,
@@ -54,19 +54,19 @@ const ADMIN: &str = "admin";
 pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
-    let made = settle(&flags)?;
-    let secured = made.tls.then(|| secure(&flags.dir, &made)).transpose()?;
-    let (ended, mut endings) = mpsc::channel(usize::from(made.nodes));
+    let settings = load_or_create_settings(&flags)?;
+    let cert_dir = settings.tls.then(|| ensure_certificates(&flags.dir, &settings)).transpose()?;
+    let (ended, mut exits) = mpsc::channel(usize::from(settings.nodes));
     let mut stops = Vec::new();
-    for index in 0..made.nodes {
-        stops.push(start_node(&flags.dir, &made, index, secured.as_ref(), ended.clone())?);
+    for index in 0..settings.nodes {
+        stops.push(start_node(&flags.dir, &settings, index, cert_dir.as_ref(), ended.clone())?);
     }
     drop(ended);
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let came_up = tokio::select! {
-        outcome = bring_up(&made, secured.as_ref()) => outcome.map(|()| true),
-        ending = endings.recv() => match ending {
+        outcome = bring_up(&settings, cert_dir.as_ref()) => outcome.map(|()| true),
+        ending = exits.recv() => match ending {
             Some((name, how)) => Err(anyhow!("{name} {how}; see its log above")),
             None => Ok(false),
         },
@@ -75,19 +75,19 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     };
     let outcome = match came_up {
         Ok(true) => {
-            announce(&flags.dir, &made, secured.as_ref());
+            print_instructions(&flags.dir, &settings, cert_dir.as_ref());
             let mut left = stops.len();
             loop {
                 tokio::select! {
                     _ = interrupt.recv() => break Ok(()),
                     _ = terminate.recv() => break Ok(()),
-                    Some((name, how)) = endings.recv() => {
+                    Some((name, how)) = exits.recv() => {
                         left -= 1;
-                        let next = match was_removed(&made, secured.as_ref(), &name).await {
+                        let next = match was_removed(&settings, cert_dir.as_ref(), &name).await {
                             true => "It was removed from the cluster and cannot be restarted".into(),
-                            false => format!("To start it again:  {}", restart_line(&flags.dir, &made, secured.as_ref(), &name)),
+                            false => format!("To start it again:  {}", restart_command(&flags.dir, &settings, cert_dir.as_ref(), &name)),
                         };
-                        say(&format!("{name} {how}. {next}"));
+                        print_line(&format!("{name} {how}. {next}"));
                         if left == 0 {
                             break Err(anyhow!("all nodes have exited"));
                         }
@@ -95,19 +95,19 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
                 }
             }
         }
-        told_to_stop_or_failed => told_to_stop_or_failed.map(|_| ()),
+        stopped_or_failed => stopped_or_failed.map(|_| ()),
     };
     drop(stops); // closing their standard input makes the nodes drain and exit
-    let all_ended = async { while endings.recv().await.is_some() {} };
-    if tokio::time::timeout(STOP_MAX, all_ended).await.is_err() {
-        say("killing the nodes that did not stop in time");
+    let all_ended = async { while exits.recv().await.is_some() {} };
+    if tokio::time::timeout(STOP_TIMEOUT, all_ended).await.is_err() {
+        print_line("killing the nodes that did not stop in time");
     }
     outcome
 }
 
 /// Loads the directory's settings, or saves them if the directory is new. Flags that differ from
 /// the saved settings are rejected, because they would describe a different cluster.
-fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
+fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
     let file = flags.dir.join("dev.toml");
     let Ok(text) = std::fs::read_to_string(&file) else {
         let base_port = flags.base_port.unwrap_or(proto::DEFAULT_PORT);
@@ -118,47 +118,48 @@ fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
                 flags.nodes
             );
         }
-        let made = Made { nodes: flags.nodes, base_port, zones: flags.zones, tls: flags.tls };
-        std::fs::write(&file, toml::to_string(&made)?)?;
-        return Ok(made);
+        let settings =
+            DevSettings { nodes: flags.nodes, base_port, zones: flags.zones, tls: flags.tls };
+        std::fs::write(&file, toml::to_string(&settings)?)?;
+        return Ok(settings);
     };
-    let made: Made =
+    let settings: DevSettings =
         toml::from_str(&text).with_context(|| format!("failed to parse {}", file.display()))?;
-    let asked = Made {
+    let requested = DevSettings {
         nodes: flags.nodes,
-        base_port: flags.base_port.unwrap_or(made.base_port),
+        base_port: flags.base_port.unwrap_or(settings.base_port),
         zones: flags.zones,
         tls: flags.tls,
     };
-    if asked != made {
+    if requested != settings {
         bail!(
             "{} contains a cluster created with --nodes {} --base-port {} --zones {}{}; use the \
              same flags or choose another --dir",
             flags.dir.display(),
-            made.nodes,
-            made.base_port,
-            made.zones,
-            if made.tls { " --tls" } else { ", without --tls" },
+            settings.nodes,
+            settings.base_port,
+            settings.zones,
+            if settings.tls { " --tls" } else { ", without --tls" },
         );
     }
-    Ok(made)
+    Ok(settings)
 }
 
 /// The directory that holds the certificates of a TLS-enabled cluster.
-struct Secured {
+struct CertDir {
     dir: PathBuf,
 }
 
-impl Secured {
+impl CertDir {
     fn client(&self) -> anyhow::Result<Option<ClientTls>> {
-        let own = certs::Made::of(&self.dir, ADMIN);
-        let ca = Some(certs::Made::of(&self.dir, "ca").cert);
+        let own = certs::CertPaths::new(&self.dir, ADMIN);
+        let ca = Some(certs::CertPaths::new(&self.dir, "ca").cert);
         Ok(ClientTls::load(&ClientFiles { ca, cert: Some(own.cert), key: Some(own.key) })?)
     }
 
     fn args(&self, name: &str) -> Vec<String> {
-        let certs::Made { cert, key } = certs::Made::of(&self.dir, name);
-        let ca = certs::Made::of(&self.dir, "ca").cert;
+        let certs::CertPaths { cert, key } = certs::CertPaths::new(&self.dir, name);
+        let ca = certs::CertPaths::new(&self.dir, "ca").cert;
         let flags = [("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)];
         flags
             .into_iter()
@@ -168,43 +169,43 @@ impl Secured {
 }
 
 /// Generates any missing certificates for the nodes and the admin client.
-fn secure(dir: &Path, made: &Made) -> anyhow::Result<Secured> {
+fn ensure_certificates(dir: &Path, settings: &DevSettings) -> anyhow::Result<CertDir> {
     let dir = dir.join("certs");
-    let absent = |name: &String| !certs::Made::of(&dir, name).cert.exists();
-    let nodes: Vec<String> = (0..made.nodes).map(name).filter(absent).collect();
+    let absent = |name: &String| !certs::CertPaths::new(&dir, name).cert.exists();
+    let nodes: Vec<String> = (0..settings.nodes).map(name).filter(absent).collect();
     let clients: Vec<String> = [ADMIN.to_owned()].into_iter().filter(absent).collect();
-    certs::make(&dir, &nodes, &[], &clients, CERTS_DAYS)?;
-    Ok(Secured { dir })
+    certs::generate(&dir, &nodes, &[], &clients, CERTS_DAYS)?;
+    Ok(CertDir { dir })
 }
 
 fn name(index: u16) -> String {
     format!("n{}", index + 1)
 }
 
-fn address(made: &Made, index: u16) -> String {
-    format!("127.0.0.1:{}", made.base_port + index)
+fn address(settings: &DevSettings, index: u16) -> String {
+    format!("127.0.0.1:{}", settings.base_port + index)
 }
 
-fn zone(made: &Made, index: u16) -> String {
-    format!("z{}", index % made.zones + 1)
+fn zone(settings: &DevSettings, index: u16) -> String {
+    format!("z{}", index % settings.zones + 1)
 }
 
-type Ending = (String, String);
+type NodeExit = (String, String);
 
 /// Starts one node and forwards its log. Dropping the returned handle makes the node shut down.
 fn start_node(
     dir: &Path,
-    made: &Made,
+    settings: &DevSettings,
     index: u16,
-    secured: Option<&Secured>,
-    ended: mpsc::Sender<Ending>,
+    cert_dir: Option<&CertDir>,
+    ended: mpsc::Sender<NodeExit>,
 ) -> anyhow::Result<tokio::process::ChildStdin> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("--stop-with-stdin")
-        .args(["--listen", &address(made, index)])
+        .args(["--listen", &address(settings, index)])
         .arg("--data-dir")
         .arg(dir.join(name(index)))
-        .args(secured.map(|it| it.args(&name(index))).unwrap_or_default())
+        .args(cert_dir.map(|it| it.args(&name(index))).unwrap_or_default())
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -219,15 +220,15 @@ fn start_node(
     tokio::spawn(async move {
         let mut lines = BufReader::new(log).split(b'\n');
         while let Ok(Some(line)) = lines.next_segment().await {
-            say(&format!("{label} {}", String::from_utf8_lossy(&line)));
+            print_line(&format!("{label} {}", String::from_utf8_lossy(&line)));
         }
-        let how = how_it_ended(&mut child).await;
+        let how = wait_for_exit(&mut child).await;
         let _ = ended.send((name(index), how)).await; // the receiver may have been dropped
     });
     Ok(stdin)
 }
 
-async fn how_it_ended(child: &mut Child) -> String {
+async fn wait_for_exit(child: &mut Child) -> String {
     use std::os::unix::process::ExitStatusExt;
     match child.wait().await {
         Ok(status) => match (status.code(), status.signal()) {
@@ -241,17 +242,17 @@ async fn how_it_ended(child: &mut Child) -> String {
 
 /// Waits until every node responds, initializes the cluster if the nodes are blank, and waits until
 /// every node sees all others as up.
-async fn bring_up(made: &Made, secured: Option<&Secured>) -> anyhow::Result<()> {
-    let dial = Dial { tls: secured.map(Secured::client).transpose()?.flatten(), from: None };
+async fn bring_up(settings: &DevSettings, cert_dir: Option<&CertDir>) -> anyhow::Result<()> {
+    let dial = Dial { tls: cert_dir.map(CertDir::client).transpose()?.flatten(), from: None };
     let mut clients = Vec::new();
-    for index in 0..made.nodes {
-        clients.push(answering(&dial, &address(made, index)).await?);
+    for index in 0..settings.nodes {
+        clients.push(wait_until_responding(&dial, &address(settings, index)).await?);
     }
-    if view(&clients[0]).await?.id.is_empty() {
-        let members = (0..made.nodes).map(|index| NewMember {
+    if fetch_cluster_view(&clients[0]).await?.id.is_empty() {
+        let members = (0..settings.nodes).map(|index| NewMember {
             name: name(index),
-            address: address(made, index),
-            zone: zone(made, index),
+            address: address(settings, index),
+            zone: zone(settings, index),
             weight: 1,
         });
         let request = InitClusterRequest {
@@ -259,26 +260,37 @@ async fn bring_up(made: &Made, secured: Option<&Secured>) -> anyhow::Result<()> 
             members: members.collect(),
             default_keyspace: None,
         };
-        clients[0].admin().init_cluster(request).await.context("failed to initialize the cluster")?;
+        clients[0]
+            .admin()
+            .init_cluster(request)
+            .await
+            .context("failed to initialize the cluster")?;
     }
-    let meeting = async {
+    let all_up = async {
         for client in &clients {
-            while !view(client).await?.nodes.iter().all(|node| node.state() == NodeState::Up) {
+            while !fetch_cluster_view(client)
+                .await?
+                .nodes
+                .iter()
+                .all(|node| node.state() == NodeState::Up)
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
         anyhow::Ok(())
     };
-    let met = tokio::time::timeout(START_MAX, meeting).await;
-    met.with_context(|| format!("the nodes did not connect to each other within {} s", START_MAX.as_secs()))?
+    let outcome = tokio::time::timeout(START_TIMEOUT, all_up).await;
+    outcome.with_context(|| {
+        format!("the nodes did not connect to each other within {} s", START_TIMEOUT.as_secs())
+    })?
 }
 
-async fn view(client: &Client) -> anyhow::Result<ClusterView> {
-    let ask = GetClusterRequest { events_since: u64::MAX, ..Default::default() };
-    Ok(client.admin().get_cluster(ask).await?.into_inner())
+async fn fetch_cluster_view(client: &Client) -> anyhow::Result<ClusterView> {
+    let request = GetClusterRequest { events_since: u64::MAX, ..Default::default() };
+    Ok(client.admin().get_cluster(request).await?.into_inner())
 }
 
-async fn answering(dial: &Dial, address: &str) -> anyhow::Result<Client> {
+async fn wait_until_responding(dial: &Dial, address: &str) -> anyhow::Result<Client> {
     let endpoint = [address.to_owned()];
     let trying = async {
         loop {
@@ -288,22 +300,23 @@ async fn answering(dial: &Dial, address: &str) -> anyhow::Result<Client> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let answered = tokio::time::timeout(START_MAX, trying).await;
-    answered.with_context(|| format!("no response from {address} within {} s", START_MAX.as_secs()))
+    let answered = tokio::time::timeout(START_TIMEOUT, trying).await;
+    answered
+        .with_context(|| format!("no response from {address} within {} s", START_TIMEOUT.as_secs()))
 }
 
 /// Returns whether a node that exited has been removed from the cluster. If the node is still
 /// leaving, waits briefly for the removal to complete. If it does not complete, the node was
 /// interrupted while leaving and should be restarted.
-async fn was_removed(made: &Made, secured: Option<&Secured>, node: &str) -> bool {
-    let Ok(tls) = secured.map(Secured::client).transpose() else { return false };
+async fn was_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &str) -> bool {
+    let Ok(tls) = cert_dir.map(CertDir::client).transpose() else { return false };
     let dial = Dial { tls: tls.flatten(), from: None };
-    let others = (0..made.nodes).filter(|index| name(*index) != node);
-    let others: Vec<String> = others.map(|index| address(made, index)).collect();
-    let told = async {
-        let client = Client::connect_by(&dial, &others, TELL_MAX).await.ok()?;
+    let others = (0..settings.nodes).filter(|index| name(*index) != node);
+    let others: Vec<String> = others.map(|index| address(settings, index)).collect();
+    let check = async {
+        let client = Client::connect_by(&dial, &others, REMOVAL_CHECK_TIMEOUT).await.ok()?;
         loop {
-            let view = view(&client).await.ok()?;
+            let view = fetch_cluster_view(&client).await.ok()?;
             match view.nodes.iter().find(|it| it.name == node) {
                 None => return Some(true),
                 Some(it) if it.membership() != Membership::Leaving => return Some(false),
@@ -311,40 +324,48 @@ async fn was_removed(made: &Made, secured: Option<&Secured>, node: &str) -> bool
             }
         }
     };
-    tokio::time::timeout(TELL_MAX, told).await.ok().flatten().unwrap_or(false)
+    tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check).await.ok().flatten().unwrap_or(false)
 }
 
-fn announce(dir: &Path, made: &Made, secured: Option<&Secured>) {
-    let nodes: Vec<String> =
-        (0..made.nodes).map(|index| format!("{} {}", name(index), address(made, index))).collect();
-    say(&format!("cluster {CLUSTER_NAME} is up: {}", nodes.join(", ")));
-    say(&format!("data is stored in {} and persists across restarts", dir.display()));
+fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&CertDir>) {
+    let nodes: Vec<String> = (0..settings.nodes)
+        .map(|index| format!("{} {}", name(index), address(settings, index)))
+        .collect();
+    print_line(&format!("cluster {CLUSTER_NAME} is up: {}", nodes.join(", ")));
+    print_line(&format!("data is stored in {} and persists across restarts", dir.display()));
     let mut exports = Vec::new();
-    if made.base_port != proto::DEFAULT_PORT {
-        exports.push(format!("KVCTL_ENDPOINTS={}", address(made, 0)));
+    if settings.base_port != proto::DEFAULT_PORT {
+        exports.push(format!("KVCTL_ENDPOINTS={}", address(settings, 0)));
     }
-    if let Some(Secured { dir }) = secured {
-        let own = certs::Made::of(dir, ADMIN);
-        let ca = certs::Made::of(dir, "ca").cert;
+    if let Some(CertDir { dir }) = cert_dir {
+        let own = certs::CertPaths::new(dir, ADMIN);
+        let ca = certs::CertPaths::new(dir, "ca").cert;
         for (name, file) in [("CA", ca), ("CERT", own.cert), ("KEY", own.key)] {
             exports.push(format!("KVCTL_TLS_{name}={}", quoted(&file.display().to_string())));
         }
     }
     match exports.as_slice() {
-        [] => say("try it:  kvctl status; kvctl put greeting hello; kvctl get greeting; kvtop"),
-        exports => say(&format!(
+        [] => {
+            print_line("try it:  kvctl status; kvctl put greeting hello; kvctl get greeting; kvtop")
+        }
+        exports => print_line(&format!(
             "try it:  export {}; kvctl status; kvctl put greeting hello; kvtop",
             exports.join(" ")
         )),
     }
-    say("Ctrl-C stops all nodes");
+    print_line("Ctrl-C stops all nodes");
 }
 
-fn restart_line(dir: &Path, made: &Made, secured: Option<&Secured>, node: &str) -> String {
-    let index = (0..made.nodes).find(|index| name(*index) == node).unwrap_or(0);
+fn restart_command(
+    dir: &Path,
+    settings: &DevSettings,
+    cert_dir: Option<&CertDir>,
+    node: &str,
+) -> String {
+    let index = (0..settings.nodes).find(|index| name(*index) == node).unwrap_or(0);
     let data_dir = quoted(&dir.join(node).display().to_string());
-    let mut line = format!("kvd --data-dir {data_dir} --listen {}", address(made, index));
-    for arg in secured.map(|it| it.args(node)).unwrap_or_default() {
+    let mut line = format!("kvd --data-dir {data_dir} --listen {}", address(settings, index));
+    for arg in cert_dir.map(|it| it.args(node)).unwrap_or_default() {
         line += &format!(" {}", quoted(&arg));
     }
     line

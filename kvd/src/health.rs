@@ -12,46 +12,46 @@ use tonic_health::server::{HealthReporter, health_reporter};
 
 /// Service names whose status reflects client readiness: the whole server (empty name) and the
 /// key-value service.
-const FOR_CLIENTS: [&str; 2] = ["", kv_server::SERVICE_NAME];
+const CLIENT_SERVICES: [&str; 2] = ["", kv_server::SERVICE_NAME];
 
 /// Returns `Ok` if the node accepts client requests, or the reason why it does not.
-pub fn serves(node: &Node) -> Result<(), Failure> {
+pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
-    node.intake.is_open()
+    node.admission.check_accepting()
 }
 
 /// Publishes a node's readiness through the gRPC health service.
 pub struct Health {
     node: Arc<Node>,
     reporter: HealthReporter,
-    told: Mutex<Option<ServingStatus>>,
+    last_status: Mutex<Option<ServingStatus>>,
 }
 
 impl Health {
     /// Creates the health publisher and its gRPC service, initialized with the node's current
     /// status. The admin service is reported as serving for as long as the process runs.
-    pub async fn of(node: Arc<Node>) -> (Arc<Self>, HealthServer<impl health_server::Health>) {
+    pub async fn new(node: Arc<Node>) -> (Arc<Self>, HealthServer<impl health_server::Health>) {
         let (reporter, service) = health_reporter();
         reporter.set_service_status(admin_server::SERVICE_NAME, Serving).await;
-        let health = Arc::new(Self { node, reporter, told: Mutex::new(None) });
-        health.tell().await;
+        let health = Arc::new(Self { node, reporter, last_status: Mutex::new(None) });
+        health.publish().await;
         (health, service)
     }
 
     /// Publishes every readiness change until the node stops.
-    pub async fn keep_telling(self: Arc<Self>) {
+    pub async fn publish_changes(self: Arc<Self>) {
         loop {
-            self.node.intake.changed.notified().await;
-            self.tell().await;
+            self.node.admission.changed.notified().await;
+            self.publish().await;
         }
     }
 
     /// Publishes the current status if it has changed, so that watchers see only changes.
-    pub async fn tell(&self) {
-        let mut told = self.told.lock().await;
-        let now = if serves(&self.node).is_ok() { Serving } else { NotServing };
-        if told.replace(now) != Some(now) {
-            for service in FOR_CLIENTS {
+    pub async fn publish(&self) {
+        let mut last_status = self.last_status.lock().await;
+        let now = if check_ready(&self.node).is_ok() { Serving } else { NotServing };
+        if last_status.replace(now) != Some(now) {
+            for service in CLIENT_SERVICES {
                 self.reporter.set_service_status(service, now).await;
             }
         }
@@ -59,9 +59,9 @@ impl Health {
 
     /// Clears all statuses, which ends open watch streams. Otherwise shutdown would wait for those
     /// streams.
-    pub async fn end(&self) {
+    pub async fn close(&self) {
         let mut reporter = self.reporter.clone();
-        for service in FOR_CLIENTS.into_iter().chain([admin_server::SERVICE_NAME]) {
+        for service in CLIENT_SERVICES.into_iter().chain([admin_server::SERVICE_NAME]) {
             reporter.clear_service_status(service).await;
         }
     }

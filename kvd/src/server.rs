@@ -1,24 +1,24 @@
 //! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
-use crate::api::{AdminService, Daemon, HttpLayer, KvService, ReplicaService, Serves};
+use crate::api::{AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService};
 use crate::config::Config;
 use crate::health::Health;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
-use kvd_cluster::membership::addresses::Addresses;
-use kvd_cluster::membership::detector::Detector;
+use kvd_cluster::membership::addresses::MemberAddresses;
+use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{exchange, levels, own_address};
 use kvd_cluster::node::{Node, Security};
-use kvd_coordinator::batch::Batches;
-use kvd_coordinator::scan::Scans;
+use kvd_coordinator::batch::BatchExecutor;
+use kvd_coordinator::scan::ScanExecutor;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::Planner;
-use kvd_maintenance::rebalance::{self, Moves};
-use kvd_maintenance::repair::gc::Gc;
-use kvd_maintenance::repair::hints::Hints;
-use kvd_maintenance::repair::merkle_tree::Tree;
-use kvd_maintenance::repair::scheduler::Repair;
-use kvd_maintenance::repair::scrub::Scrub;
+use kvd_maintenance::rebalance::{self, Rebalancer};
+use kvd_maintenance::repair::gc::TombstoneCollector;
+use kvd_maintenance::repair::hints::HintedHandoff;
+use kvd_maintenance::repair::merkle_tree::MerkleTree;
+use kvd_maintenance::repair::scheduler::RepairScheduler;
+use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
 use kvd_net::access::Access;
 use kvd_net::access::audit::Caller;
@@ -26,15 +26,15 @@ use kvd_net::listener::browser::BrowserPolicy;
 use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
 use kvd_net::listener::request::Handler;
 use kvd_net::listener::serve::Server;
-use kvd_net::listener::session::LinkCaller;
-use kvd_net::listener::{Door, Entrants, Limits, Stream};
+use kvd_net::listener::session::InboundLink;
+use kvd_net::listener::{AcceptedConnections, Limits, Listener, Stream};
 use kvd_net::spans;
 use kvd_net::tls::Tls;
 use kvd_runtime::blocking;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{panics, platform, stderr, systemd};
 use kvd_storage::disk::RealDisk;
-use kvd_storage::identity::{Directory, STORE_DIR};
+use kvd_storage::identity::{DataDirectory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
 use kvd_storage::{Store, StoreOptions, shards};
 use proto::MESSAGE_BYTES_MAX;
@@ -57,10 +57,10 @@ use tower::Layer;
 use tower::util::Either;
 
 /// Maximum time to wait for in-flight requests during shutdown.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time to wait for connections to close after draining.
-const CLOSE_MAX: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a client request, in bytes. It is well above the value size limit, so that an
 /// oversized value gets a descriptive error instead of a transport error.
@@ -75,7 +75,7 @@ const METRICS_LIMITS: Limits = Limits {
 };
 
 /// Minimum interval between events that report that logging has failed or recovered.
-const LOG_TOLD_EVERY: Duration = Duration::from_secs(60);
+const LOG_FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The handler of the main port or of the metrics port. With one type for both, the HTTP server is
 /// compiled only once.
@@ -89,7 +89,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // opened.
     let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
     let access = config.access.as_deref().map(Access::load).transpose()?.unwrap_or_default();
-    allow_open_files(config.limits.connections);
+    raise_open_file_limit(config.limits.connections);
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
     let listener = TcpListener::bind(config.listen).await.with_context(|| {
@@ -102,13 +102,15 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         Some(address) => address.clone(),
         None => listener.local_addr()?.to_string(),
     };
-    let for_metrics = match config.metrics_listen {
+    let metrics_listener = match config.metrics_listen {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
-            format!("cannot serve metrics on {address}: choose another address with --metrics-listen")
+            format!(
+                "cannot serve metrics on {address}: choose another address with --metrics-listen"
+            )
         })?),
         None => None,
     };
-    let mut directory = Directory::open(&config.data_dir)?;
+    let mut directory = DataDirectory::open(&config.data_dir)?;
     let (active, supported) = (directory.protocol_level(), config.protocol_level);
     anyhow::ensure!(
         active.admits(supported),
@@ -130,12 +132,12 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let hangup = signal(SignalKind::hangup())?;
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
-    let outgoing = outgoing(listener.local_addr()?.ip(), &own_address);
+    let outgoing = source_address(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
     let security =
         Security::new(tls.clone(), access, directory.path(), config.limits.age, outgoing);
     let node = Node::new(directory, own_address, store.clone(), security, supported);
-    node.intake.slow.tell_after(config.log_slow_ms);
+    node.admission.slow.set_threshold(config.log_slow_ms);
     spans::start(&node.address);
     tracing::info!(
         address = node.address,
@@ -147,8 +149,8 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         data_dir = %config.data_dir.display(),
         "kvd {} listening", env!("CARGO_PKG_VERSION"),
     );
-    tell_how_secure(&config, tls.as_deref());
-    tell_whether_it_fits(&config);
+    log_security_status(&config, tls.as_deref());
+    warn_if_over_memory_limit(&config);
     exchange::resume(&node).map_err(|why| anyhow!(why))?;
     levels::load(&node);
     match node.cluster() {
@@ -159,52 +161,58 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             "serving"
         ),
         Err(_) => {
-            tracing::info!("node is blank and waiting to join a cluster; to create one, run: {}", proto::shell::INIT);
+            tracing::info!(
+                "node is blank and waiting to join a cluster; to create one, run: {}",
+                proto::shell::INIT
+            );
         }
     }
 
-    let daemon = run_parts(&node, &config);
+    let daemon = start_subsystems(&node, &config);
     node.spawn(reload_on_hangup(Arc::clone(&node), hangup));
 
-    let (health, health_service) = Health::of(Arc::clone(&node)).await;
-    node.spawn(Arc::clone(&health).keep_telling());
-    let addresses = Addresses::of(Arc::clone(&node));
-    addresses.first_look().await;
+    let (health, health_service) = Health::new(Arc::clone(&node)).await;
+    node.spawn(Arc::clone(&health).publish_changes());
+    let addresses = MemberAddresses::new(Arc::clone(&node));
+    addresses.resolve_at_startup().await;
     node.spawn(Arc::clone(&addresses).run());
-    let door = Door::new(tls, config.limits, Arc::clone(&addresses) as _);
-    let for_clients = ClientThreads::start().context("failed to start the client threads")?;
-    let entrants = door.open(listener, for_clients.handle().clone());
+    let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
+    let client_threads = ClientThreads::start().context("failed to start the client threads")?;
+    let accepted = acceptor.start(listener, client_threads.handle().clone());
     let services = services(&daemon, health_service)?;
     let memory = ClientMemory::new(config.client_bytes);
     let serve = |incoming| {
-        let (intake, stats) = (Arc::clone(&node.intake), Arc::clone(&node.stats));
-        let memory = MemoryLayer { memory: Arc::clone(&memory), intake, stats };
-        let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::All };
+        let (intake, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
+        let memory = MemoryLayer { memory: Arc::clone(&memory), admission: intake, stats };
+        let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::All };
         let handler: PortHandler = Either::Left(memory.layer(http.layer(services.clone())));
         server(&node, &config, config.tls.is_some(), handler).run(ReceiverStream::new(incoming))
     };
-    if let Some(listener) = for_metrics {
+    if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
-        let door = Door::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
-        let entrants = door.open(listener, for_clients.handle().clone());
-        let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::Metrics };
+        let acceptor =
+            Listener::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
+        let accepted = acceptor.start(listener, client_threads.handle().clone());
+        let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::Metrics };
         let handler: PortHandler = Either::Right(http.layer(Routes::default()));
         let server = server(&node, &config, false, handler);
-        for_clients.handle().spawn(serve_metrics(server, entrants));
+        client_threads.handle().spawn(serve_metrics(server, accepted));
     }
-    node.spawn(serve_links(Arc::clone(&daemon), entrants.links));
-    let serving =
-        [tokio::spawn(serve(entrants.nodes)), for_clients.handle().spawn(serve(entrants.clients))];
+    node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
+    let serving = [
+        tokio::spawn(serve(accepted.nodes)),
+        client_threads.handle().spawn(serve(accepted.clients)),
+    ];
 
     systemd::notify_ready();
 
     let outcome = tokio::select! {
-        why = told_to_stop(signals, config.stop_with_stdin) => {
+        why = wait_for_shutdown_request(signals, config.stop_with_stdin) => {
             tracing::info!(why, "draining");
             Ok(())
         }
-        () = daemon.planner.moves.gone() => Ok(()),
-        why = storage_stopped(&store) => {
+        () = daemon.planner.moves.wait_until_departed() => Ok(()),
+        why = wait_for_storage_failure(&store) => {
             tracing::error!(why, "storage stopped after an error; shutting down the node");
             Err(anyhow!("storage stopped: {why}"))
         }
@@ -212,42 +220,44 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     systemd::notify_stopping();
     // Skip the drain if storage has stopped, because requests then fail with the storage error.
     if outcome.is_ok() {
-        node.intake.stop();
-        health.tell().await;
-        node.intake.finish(DRAIN_MAX).await;
+        node.admission.stop();
+        health.publish().await;
+        node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
     }
     node.stop.cancel();
-    health.end().await;
+    health.close().await;
     // Connections that are still open after the timeout are dropped.
-    let _ = tokio::time::timeout(CLOSE_MAX, futures_util::future::join_all(serving)).await;
-    drop(for_clients);
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, futures_util::future::join_all(serving)).await;
+    drop(client_threads);
     blocking::spawn(spans::finish).await?;
     outcome?;
     let closing = blocking::spawn(move || store.close());
     let Some(mark) = closing.await? else {
-        return Err(anyhow!("storage stopped while draining; the node will start with a new incarnation"));
+        return Err(anyhow!(
+            "storage stopped while draining; the node will start with a new incarnation"
+        ));
     };
-    node.identity.directory().stopped_cleanly(mark)?;
+    node.identity.directory().record_clean_shutdown(mark)?;
     tracing::info!("stopped");
     Ok(())
 }
 
 /// Creates the node's subsystems and spawns their background tasks.
-fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
-    let tree = Tree::of(node.store.clone());
-    let detector = Detector::new(node);
-    let hints = Hints::new(node);
-    let scrub = Scrub::new(node, &tree, config.scrub);
-    let gc = Gc::new(node, &tree, config.gc_after);
-    let repair = Repair::new(node, &tree, config.repair_every);
-    let moves = Moves::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
+fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
+    let tree = MerkleTree::new(node.store.clone());
+    let detector = FailureDetector::new(node);
+    let hints = HintedHandoff::new(node);
+    let scrub = Scrubber::new(node, &tree, config.scrub);
+    let gc = TombstoneCollector::new(node, &tree, config.gc_after);
+    let repair = RepairScheduler::new(node, &tree, config.repair_every);
+    let moves = Rebalancer::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
     {
         let (moves, repair) = (Arc::clone(&moves), Arc::clone(&repair));
         node.set_status(move || status::status(&moves, &repair)); // sent to peers in heartbeats
     }
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
-    node.spawn(exchange::keep_telling(Arc::clone(node)));
+    node.spawn(exchange::run_push_loop(Arc::clone(node)));
     node.spawn(levels::run(Arc::clone(node)));
     node.spawn(own_address::run(Arc::clone(node)));
     node.spawn(Arc::clone(&hints).run());
@@ -258,16 +268,16 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(lease_expiry::run(Arc::clone(node), Arc::clone(&tree)));
     node.spawn(rebalance::run(Arc::clone(&moves)));
     node.spawn(rebalance::sweep(Arc::clone(&moves)));
-    node.spawn(partitions::count(Arc::clone(node)));
-    node.spawn(compact::watch(Arc::clone(node)));
-    node.spawn(disk::watch(Arc::clone(node), config.watermarks));
-    node.spawn(certs::watch(Arc::clone(node)));
-    node.spawn(Arc::clone(&node.intake).adjust());
-    node.spawn(tell_of_log(Arc::clone(node)));
+    node.spawn(partitions::count_existing_hints(Arc::clone(node)));
+    node.spawn(compact::report_completions(Arc::clone(node)));
+    node.spawn(disk::monitor(Arc::clone(node), config.watermarks));
+    node.spawn(certs::watch_expiry(Arc::clone(node)));
+    node.spawn(Arc::clone(&node.admission).run_limit_adjustment());
+    node.spawn(report_log_failures(Arc::clone(node)));
     Arc::new(Daemon {
         detector,
-        scans: Scans::new(node, config.client_bytes),
-        batches: Batches::new(node),
+        scans: ScanExecutor::new(node, config.client_bytes),
+        batches: BatchExecutor::new(node),
         tree,
         hints,
         scrub,
@@ -280,26 +290,26 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
 /// Returns the source address for peer connections: the listen address, if it is also the
 /// advertised address. This lets firewalls and other observers identify the node that opened a
 /// connection.
-fn outgoing(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
+fn source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
 }
 
 /// Raises the open file limit to cover all connections and storage files.
-fn allow_open_files(connections: usize) {
+fn raise_open_file_limit(connections: usize) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    const BESIDE: u64 = 512;
+    const EXTRA_FILES: u64 = 512;
     // Allow for the client connections, and the same number again for peer connections.
-    let wanted = 2 * connections as u64 + BESIDE;
+    let required = 2 * connections as u64 + EXTRA_FILES;
     let now = getrlimit(Resource::Nofile);
-    if now.current.is_none_or(|current| current >= wanted) {
+    if now.current.is_none_or(|current| current >= required) {
         return;
     }
-    let current = now.maximum.map_or(wanted, |maximum| maximum.min(wanted));
+    let current = now.maximum.map_or(required, |maximum| maximum.min(required));
     let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(current), ..now });
-    if raised.is_err() || current < wanted {
+    if raised.is_err() || current < required {
         tracing::warn!(
-            "the open file limit is {current}, but {connections} connections require {wanted}; \
+            "the open file limit is {current}, but {connections} connections require {required}; \
              raise ulimit -n or lower --connections-max"
         );
     }
@@ -307,8 +317,8 @@ fn allow_open_files(connections: usize) {
 
 /// Reports logging failures and recoveries in the node's event list, which remains readable when
 /// the log is not.
-async fn tell_of_log(node: Arc<Node>) {
-    let mut trouble = stderr::trouble();
+async fn report_log_failures(node: Arc<Node>) {
+    let mut trouble = stderr::drop_reason();
     trouble.mark_changed(); // logging may have failed before this task started
     let mut was_in_trouble = false;
     while trouble.changed().await.is_ok() {
@@ -322,13 +332,13 @@ async fn tell_of_log(node: Arc<Node>) {
             false => (Level::Ok, "logging has recovered".to_owned()),
         };
         node.events.add(level, what);
-        tokio::time::sleep(LOG_TOLD_EVERY).await; // a slow log reader can make the state flap
+        tokio::time::sleep(LOG_FAILURE_REPORT_INTERVAL).await; // a slow log reader can make the state flap
     }
 }
 
 /// Warns if the configured memory budgets exceed the memory limit, because the process would be
 /// killed on reaching it.
-fn tell_whether_it_fits(config: &Config) {
+fn warn_if_over_memory_limit(config: &Config) {
     let (needed, limit) = (config.memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         tracing::warn!(
@@ -341,10 +351,10 @@ fn tell_whether_it_fits(config: &Config) {
 }
 
 /// Logs at startup whether TLS is enabled, and warns if the node is exposed without it.
-fn tell_how_secure(config: &Config, tls: Option<&Tls>) {
+fn log_security_status(config: &Config, tls: Option<&Tls>) {
     match tls {
         Some(tls) => {
-            let facts = &tls.now().facts;
+            let facts = &tls.current().facts;
             let names = facts.names.join(", ");
             tracing::info!(certificate = facts.name, names, "TLS is enabled");
         }
@@ -363,7 +373,7 @@ async fn reload_on_hangup(node: Arc<Node>, mut hangup: Signal) {
         // `reload` reports both success and failure in the node's event list.
         tokio::task::block_in_place(|| {
             let outcome = certs::reload(&node).map_err(tonic::Status::internal);
-            node.security.audit.add(
+            node.security.audit.record(
                 Caller::default(),
                 "reload certs by SIGHUP",
                 "",
@@ -401,17 +411,17 @@ fn services(
 }
 
 /// Serves only metrics and health probes, until the node stops.
-async fn serve_metrics(server: Server<impl Handler>, entrants: Entrants) {
-    let Entrants { nodes, clients, links } = entrants;
+async fn serve_metrics(server: Server<impl Handler>, accepted: AcceptedConnections) {
+    let AcceptedConnections { nodes, clients, links } = accepted;
     drop(links); // peer connections to the metrics port are closed
     server.run(ReceiverStream::new(nodes).merge(ReceiverStream::new(clients))).await;
 }
 
 /// Serves peer connections that use the native protocol instead of HTTP, until the node stops.
-async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller<Stream>>) {
+async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<InboundLink<Stream>>) {
     while let Some(caller) = callers.recv().await {
         let node = Arc::clone(&daemon.node);
-        daemon.node.spawn(inbound::greet(node, Arc::clone(&daemon), caller));
+        daemon.node.spawn(inbound::serve_native(node, Arc::clone(&daemon), caller));
     }
 }
 
@@ -423,7 +433,7 @@ fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H
     Server { handler, browsers, connection_age: config.limits.age, stop: node.stop.clone() }
 }
 
-async fn storage_stopped(store: &Store) -> String {
+async fn wait_for_storage_failure(store: &Store) -> String {
     let mut stopped = store.stopped();
     let why = stopped.wait_for(Option::is_some).await.map(|why| why.clone());
     why.ok().flatten().unwrap_or_else(|| "the writer thread exited".into())
@@ -431,7 +441,7 @@ async fn storage_stopped(store: &Store) -> String {
 
 /// Waits for SIGTERM, SIGINT or, if `with_stdin` is set, the end of standard input. Returns the
 /// reason for the shutdown.
-async fn told_to_stop(
+async fn wait_for_shutdown_request(
     (mut terminate, mut interrupt): (Signal, Signal),
     with_stdin: bool,
 ) -> &'static str {
@@ -454,11 +464,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_come_from_the_address_the_others_know_if_it_is_this_nodes_own() {
+    fn source_address_is_used_only_if_listen_and_advertised_addresses_match() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(outgoing(ip("10.0.0.1"), "10.0.0.1:7400"), Some(ip("10.0.0.1")));
-        assert_eq!(outgoing(ip("0.0.0.0"), "10.0.0.1:7400"), None);
-        assert_eq!(outgoing(ip("127.0.0.1"), "203.0.113.7:7400"), None, "behind a tunnel");
-        assert_eq!(outgoing(ip("10.0.0.1"), "db1.example.net:7400"), None);
+        assert_eq!(source_address(ip("10.0.0.1"), "10.0.0.1:7400"), Some(ip("10.0.0.1")));
+        assert_eq!(source_address(ip("0.0.0.0"), "10.0.0.1:7400"), None);
+        assert_eq!(source_address(ip("127.0.0.1"), "203.0.113.7:7400"), None, "behind a tunnel");
+        assert_eq!(source_address(ip("10.0.0.1"), "db1.example.net:7400"), None);
     }
 }

@@ -5,8 +5,8 @@
 #[path = "../tests/ui/fixture/mod.rs"]
 mod fixture;
 
-use fixture::server::Fake;
-use fixture::{START, Scene, draw, followed_closely, sample};
+use fixture::server::FakeNode;
+use fixture::{START, Scene, app_with_details, draw, sample};
 use kvtop::event::Event;
 use kvtop::keymap::Action;
 use kvtop::view::theme::{Background, Palette, Theme};
@@ -30,34 +30,34 @@ const VIEWS: [(&str, Action); 8] = [
 const FRAMES: u64 = 31;
 
 /// How long CPU time is measured for each view.
-const FOLLOWED: Duration = Duration::from_secs(30);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 
 fn main() {
     // Skip the benchmark when Cargo runs it in test mode.
     if std::env::args().any(|arg| arg == "--test") {
         return;
     }
-    frames();
-    processor();
+    measure_rendering();
+    measure_cpu_usage();
 }
 
-fn frames() {
+fn measure_rendering() {
     let theme = Theme { palette: Palette::Rgb, background: Background::Dark, ascii: false };
     let scene =
         Scene { joining: (991..=1_000).collect(), bits: 15, ..Scene::new(1_000, &[7, 700]) };
-    let mut app = followed_closely(&scene, 5);
+    let mut app = app_with_details(&scene, 5);
     println!("1,000 nodes, 32,768 partitions; median and maximum of {FRAMES} frames, in ms");
     println!("{:<10} {:>14} {:>14}", "view", "160x48", "80x24");
     for (name, action) in VIEWS {
         app.update(Event::Key(action), app.now);
-        let told = [(160, 48), (80, 24)].map(|(width, height)| {
-            in_words((0..FRAMES).map(|_| {
+        let results = [(160, 48), (80, 24)].map(|(width, height)| {
+            format_median_and_max((0..FRAMES).map(|_| {
                 let begun = Instant::now();
                 draw(&app, &theme, width, height);
                 begun.elapsed()
             }))
         });
-        println!("{name:<10} {:>14} {:>14}", told[0], told[1]);
+        println!("{name:<10} {:>14} {:>14}", results[0], results[1]);
     }
     let taken = (6..15).map(|second| {
         let view = scene.view(second);
@@ -65,10 +65,10 @@ fn frames() {
         sample(&mut app, view, START + second * 1_000);
         begun.elapsed()
     });
-    println!("{:<10} {:>14}", "sample", in_words(taken));
+    println!("{:<10} {:>14}", "sample", format_median_and_max(taken));
 }
 
-fn in_words(times: impl Iterator<Item = Duration>) -> String {
+fn format_median_and_max(times: impl Iterator<Item = Duration>) -> String {
     let mut times: Vec<f64> = times.map(|time| time.as_secs_f64() * 1e3).collect();
     times.sort_by(f64::total_cmp);
     format!("{:.1} {:.1}", times[times.len() / 2], times[times.len() - 1])
@@ -76,13 +76,16 @@ fn in_words(times: impl Iterator<Item = Duration>) -> String {
 
 /// Measures the CPU usage of the kvtop binary against twelve fake nodes, in a terminal provided by
 /// `script`.
-fn processor() {
+fn measure_cpu_usage() {
     let (sender, scene) = watch::channel(Arc::new(Scene::new(12, &[7])));
-    let fakes: Vec<Fake> =
-        (1..=12).map(|node| Fake::start("127.0.0.1:0", node, scene.clone())).collect();
+    let fakes: Vec<FakeNode> =
+        (1..=12).map(|node| FakeNode::start("127.0.0.1:0", node, scene.clone())).collect();
     let addresses = fakes.iter().map(|fake| fake.address.clone()).collect();
     sender.send_replace(Arc::new(Scene { addresses, ..Scene::new(12, &[7]) }));
-    println!("12 nodes, one sample per second, 160x48: CPU time over {} s", FOLLOWED.as_secs());
+    println!(
+        "12 nodes, one sample per second, 160x48: CPU time over {} s",
+        MEASUREMENT_TIME.as_secs()
+    );
     for name in ["overview", "ring", "requests"] {
         let program = env!("CARGO_BIN_EXE_kvtop");
         let line = format!(
@@ -103,10 +106,10 @@ fn processor() {
         let written = std::thread::spawn(move || std::io::copy(&mut out, &mut std::io::sink()));
         // Exclude startup, connecting and the first frame from the measurement.
         std::thread::sleep(Duration::from_secs(3));
-        let before = processor_ms(pid.trim());
-        std::thread::sleep(FOLLOWED);
-        let used = processor_ms(pid.trim()) - before;
-        let part = used as f64 / FOLLOWED.as_millis() as f64 * 100.0;
+        let before = cpu_time_ms(pid.trim());
+        std::thread::sleep(MEASUREMENT_TIME);
+        let used = cpu_time_ms(pid.trim()) - before;
+        let part = used as f64 / MEASUREMENT_TIME.as_millis() as f64 * 100.0;
         println!("{name:<10} {used:>5} ms = {part:.2} % of a core");
         drop(child.stdin.take());
         let _ = Command::new("kill").arg(pid.trim()).status();
@@ -116,8 +119,9 @@ fn processor() {
 }
 
 /// Returns the CPU time that a process has used, in milliseconds, with a resolution of 10 ms.
-fn processor_ms(pid: &str) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("kvtop is still running");
+fn cpu_time_ms(pid: &str) -> u64 {
+    let stat =
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("kvtop is still running");
     let fields = stat.rsplit(')').next().unwrap_or_default();
     let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|it| it.parse().ok());
     10 * (ticks(11).unwrap_or(0) + ticks(12).unwrap_or(0))

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::Action;
-use kvtop::record::Recording;
+use kvtop::record::RecordingReader;
 use kvtop::view::theme::{Background, Palette, Theme};
 use ratatui_core::buffer::{Buffer, Cell};
 use ratatui_core::layout::Rect;
@@ -52,7 +52,7 @@ fn main() -> Result<()> {
 
 /// Returns the dashboard state at the end of a recording.
 fn replay(path: &str) -> Result<App> {
-    let mut recording = Recording::new(BufReader::new(File::open(path)?))?;
+    let mut recording = RecordingReader::new(BufReader::new(File::open(path)?))?;
     let mut app = App::new(&[], 1_000, 0);
     while let Some((time, event)) = recording.read()? {
         app.update(Event::Replayed(event, time), time);

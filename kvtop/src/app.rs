@@ -9,14 +9,16 @@ mod selection;
 mod shell;
 mod travel;
 
-pub use choices::{Choice, Then};
-pub use dialog::{Dialog, Question, Step};
-pub use shell::{Output, Place, Shell};
+pub use choices::{Choice, NextStep};
+pub use dialog::{Confirmation, Dialog, DialogStep};
+pub use shell::{CommandOutput, ScrollPosition, Shell};
 
-use crate::change::Request;
-use crate::event::{Event, Target};
+use crate::change::AdminRequest;
+use crate::event::{ClickTarget, Event};
 use crate::keymap::{Action, Edit};
-use crate::state::{Cluster, Entry, Filter, Millis, Node, Past, Sort, Uid, Wanted};
+use crate::state::{
+    Cluster, DetailQuery, Filter, LogEntry, Millis, Node, SampleHistory, SortColumn, Uid,
+};
 use std::collections::BTreeMap;
 
 /// Bounds of the sampling interval. They match the bounds that the server enforces.
@@ -33,7 +35,7 @@ const SPANS: [Millis; 3] = [2 * 60_000, 10 * 60_000, 30 * 60_000];
 const HELP_SCROLL_MAX: u16 = 60;
 
 /// Number of rows that Page Up and Page Down scroll by.
-const PAGE: isize = 10;
+const PAGE_ROWS: isize = 10;
 
 /// A side effect that the caller must perform after an event has been handled.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,7 +48,7 @@ pub enum Effect {
     /// Copy this text to the clipboard.
     Copy(String),
     /// Send a request to the cluster, tagged with this request ID.
-    Ask(u64, Request),
+    Send(u64, AdminRequest),
     /// Run kvctl with this run ID and these arguments, replacing any running command.
     Run(u64, Vec<String>),
     /// Stop the running kvctl command.
@@ -58,7 +60,7 @@ pub enum Effect {
 
 /// The kinds of commands that the user may run from the dashboard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rights {
+pub enum Permissions {
     /// No commands are allowed, because a recording is being replayed.
     None,
     /// Only read-only commands are allowed.
@@ -85,36 +87,36 @@ pub enum Screen {
 
 impl Screen {
     /// Returns the details that this screen needs in addition to cluster samples.
-    fn wants(self) -> Wanted {
-        let none = Wanted::default();
+    fn required_details(self) -> DetailQuery {
+        let none = DetailQuery::default();
         match self {
-            Self::Overview | Self::Nodes => Wanted { safety: true, ..none },
+            Self::Overview | Self::Nodes => DetailQuery { safety: true, ..none },
             Self::Keyspaces | Self::Requests => none,
-            Self::Log => Wanted { events: true, ..none },
-            Self::Ring => Wanted { layout: true, ops: true, safety: true, ..none },
-            Self::Lag => Wanted { partitions: true, repair: true, ..none },
-            Self::Moves => Wanted { ops: true, ..none },
-            Self::Node => Wanted { partitions: true, safety: true, ..none },
+            Self::Log => DetailQuery { events: true, ..none },
+            Self::Ring => DetailQuery { layout: true, ops: true, safety: true, ..none },
+            Self::Lag => DetailQuery { partitions: true, repair: true, ..none },
+            Self::Moves => DetailQuery { ops: true, ..none },
+            Self::Node => DetailQuery { partitions: true, safety: true, ..none },
         }
     }
 }
 
 /// The state of the connection to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum ConnectionState {
     /// No connection has been established yet.
     Connecting,
     Live,
     /// The connection to `endpoint` was lost.
     Lost {
         endpoint: String,
-        why: String,
+        reason: String,
     },
 }
 
 /// A connection attempt in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct ConnectAttempt {
     pub endpoint: String,
     pub position: usize,
     pub total: usize,
@@ -126,20 +128,20 @@ pub struct App {
     pub now: Millis,
     pub started_at: Millis,
     pub interval: Millis,
-    pub link: Link,
-    pub attempt: Option<Attempt>,
+    pub connection: ConnectionState,
+    pub attempt: Option<ConnectAttempt>,
     /// The last endpoint that could not be reached, and the reason.
     pub failure: Option<(String, String)>,
     pub screen: Screen,
     /// The screen that Esc returns to from the node detail view.
-    behind: Screen,
+    previous_screen: Screen,
     pub selected: Option<Uid>,
     /// Scroll offset of the help screen, or `None` if it is closed.
     pub help: Option<u16>,
     /// Scroll offset of the transfer list in the moves view.
-    pub moves_from: usize,
+    pub moves_scroll: usize,
     /// Scroll offset of the log view.
-    pub events_from: usize,
+    pub log_scroll: usize,
     /// The selected keyspace. The first keyspace is used if this is `None` or no longer exists.
     keyspace: Option<String>,
     /// Number of samples received.
@@ -148,14 +150,14 @@ pub struct App {
     pub filter: Filter,
     /// Whether the user is editing the filter.
     filtering: bool,
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The open admin dialog, if any.
     pub dialog: Option<Dialog>,
     /// Number of admin requests sent so far, used to assign request IDs.
     requests: u64,
     pub shell: Shell,
     /// The sort column chosen by the user. `None` selects the view's default order.
-    pub sort: Option<Sort>,
+    pub sort: Option<SortColumn>,
     /// Whether the sort order is reversed.
     pub reversed: bool,
     /// Whether mouse reporting is enabled.
@@ -167,11 +169,11 @@ pub struct App {
     /// The chart times at which a mouse drag started and where it is now.
     dragged: Option<(Millis, Millis)>,
     /// The latest notice shown in the footer, and the time it was posted.
-    told: Option<(String, Millis)>,
+    notice: Option<(String, Millis)>,
     live: Option<Cluster>,
-    past: Past,
+    past: SampleHistory,
     /// The frozen cluster state shown while paused, and the time it refers to.
-    held: Option<(Cluster, Millis)>,
+    frozen: Option<(Cluster, Millis)>,
     /// Display order of the nodes.
     order: Vec<Uid>,
 }
@@ -179,7 +181,7 @@ pub struct App {
 impl App {
     /// Creates a dashboard that is about to try `endpoints` in order.
     pub fn new(endpoints: &[String], interval: Millis, now: Millis) -> Self {
-        let attempt = endpoints.first().map(|endpoint| Attempt {
+        let attempt = endpoints.first().map(|endpoint| ConnectAttempt {
             endpoint: endpoint.clone(),
             position: 1,
             total: endpoints.len(),
@@ -188,20 +190,20 @@ impl App {
             now,
             started_at: now,
             interval: interval.clamp(INTERVAL_MIN, INTERVAL_MAX),
-            link: Link::Connecting,
+            connection: ConnectionState::Connecting,
             attempt,
             failure: None,
             screen: Screen::Overview,
-            behind: Screen::Nodes,
+            previous_screen: Screen::Nodes,
             selected: None,
             help: None,
-            moves_from: 0,
-            events_from: 0,
+            moves_scroll: 0,
+            log_scroll: 0,
             keyspace: None,
             samples: 0,
             filter: Filter::default(),
             filtering: false,
-            rights: Rights::Read,
+            permissions: Permissions::Read,
             dialog: None,
             requests: 0,
             shell: Shell::default(),
@@ -211,10 +213,10 @@ impl App {
             span: 0,
             range: None,
             dragged: None,
-            told: None,
+            notice: None,
             live: None,
-            past: Past::default(),
-            held: None,
+            past: SampleHistory::default(),
+            frozen: None,
             order: Vec::new(),
         }
     }
@@ -225,39 +227,41 @@ impl App {
         self.now = self.now.max(then);
         match event {
             Event::Tick => Effect::None,
-            Event::Key(action) | Event::Click(Target::Key(action)) => self.act(action),
-            Event::Typed(edit) => self.edit(edit),
-            Event::Click(Target::Place(place)) => self.click_in_dialog(place),
+            Event::Key(action) | Event::Click(ClickTarget::Key(action)) => {
+                self.handle_action(action)
+            }
+            Event::Typed(edit) => self.handle_edit(edit),
+            Event::Click(ClickTarget::DialogItem(place)) => self.click_in_dialog(place),
             Event::Click(target) => {
-                self.click(target);
+                self.handle_click(target);
                 Effect::None
             }
             Event::Dragged(moment) => {
                 self.drag_to(moment);
                 Effect::None
             }
-            Event::Dropped => {
-                self.drop_range();
+            Event::MouseReleased => {
+                self.finish_drag();
                 Effect::None
             }
-            Event::Answer(number, answer) => {
-                self.answered(number, answer);
+            Event::AdminResponse(number, answer) => {
+                self.handle_response(number, answer);
                 Effect::None
             }
-            Event::Printed(run, lines) => {
-                self.printed(run, lines);
+            Event::CommandOutput(run, lines) => {
+                self.append_output(run, lines);
                 Effect::None
             }
-            Event::Ended(run, how) => {
-                self.ended(run, how);
+            Event::CommandExited(run, how) => {
+                self.record_exit(run, how);
                 Effect::None
             }
-            Event::Completed(words, candidates) => {
-                self.completed(&words, candidates);
+            Event::Completions(words, candidates) => {
+                self.apply_completions(&words, candidates);
                 Effect::None
             }
             Event::Feed(feed) | Event::Replayed(feed, _) => {
-                self.feed(feed);
+                self.handle_feed_event(feed);
                 Effect::None
             }
         }
@@ -265,24 +269,25 @@ impl App {
 
     /// Returns the displayed cluster state: the frozen state while paused, otherwise the latest.
     pub fn cluster(&self) -> Option<&Cluster> {
-        self.held.as_ref().map(|(cluster, _)| cluster).or(self.live.as_ref())
+        self.frozen.as_ref().map(|(cluster, _)| cluster).or(self.live.as_ref())
     }
 
     /// Returns the time at which the display is frozen, or `None` if it is not paused.
     pub fn paused_since(&self) -> Option<Millis> {
-        self.held.as_ref().map(|(_, since)| *since)
+        self.frozen.as_ref().map(|(_, since)| *since)
     }
 
     /// Returns the displayed time. It stops while paused, and at the last sample while the
     /// connection is lost.
-    pub fn shown_now(&self) -> Millis {
-        let last = self.live.as_ref().filter(|_| self.stale()).map(|cluster| cluster.received_at);
+    pub fn displayed_time(&self) -> Millis {
+        let last =
+            self.live.as_ref().filter(|_| self.is_stale()).map(|cluster| cluster.received_at);
         self.paused_since().or(last).unwrap_or(self.now)
     }
 
     /// Returns whether the last sample is out of date because the connection was lost.
-    pub fn stale(&self) -> bool {
-        matches!(self.link, Link::Lost { .. })
+    pub fn is_stale(&self) -> bool {
+        matches!(self.connection, ConnectionState::Lost { .. })
     }
 
     /// Returns the age of the last sample.
@@ -300,24 +305,24 @@ impl App {
     pub fn show(&mut self, screen: Screen) {
         self.help = None;
         self.screen = screen;
-        self.sort_anew();
+        self.reset_order();
     }
 
     /// Returns the details that the current screen needs in addition to cluster samples. The layout
     /// is large, so it is requested only when the cluster reports a different layout ID.
-    pub fn wants(&self) -> Wanted {
-        let wanted = self.screen.wants();
-        let layout = wanted.layout && self.ring_is_old();
+    pub fn required_details(&self) -> DetailQuery {
+        let details = self.screen.required_details();
+        let layout = details.layout && self.is_ring_outdated();
         let keyspace = self.keyspace().filter(|_| self.screen == Screen::Keyspaces);
-        Wanted { layout, keyspace: keyspace.map(str::to_owned), ..wanted }
+        DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
     /// Returns the details that all screens need, so that a recording can be replayed in any view.
-    pub fn wants_all(&self) -> Wanted {
-        Wanted {
+    pub fn all_details(&self) -> DetailQuery {
+        DetailQuery {
             partitions: true,
             repair: true,
-            layout: self.ring_is_old(),
+            layout: self.is_ring_outdated(),
             ops: true,
             safety: true,
             events: true,
@@ -325,8 +330,8 @@ impl App {
         }
     }
 
-    fn ring_is_old(&self) -> bool {
-        self.live.as_ref().is_none_or(Cluster::ring_is_old)
+    fn is_ring_outdated(&self) -> bool {
+        self.live.as_ref().is_none_or(Cluster::is_ring_outdated)
     }
 
     /// Returns the displayed nodes in display order.
@@ -349,46 +354,46 @@ impl App {
     pub fn name_of<'a>(&'a self, endpoint: &'a str) -> &'a str {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         nodes
-            .filter(|node| node.seen.address == endpoint)
-            .map(|node| node.seen.name.as_str())
+            .filter(|node| node.view.address == endpoint)
+            .map(|node| node.view.name.as_str())
             .next()
             .unwrap_or(endpoint)
     }
 
     /// Returns whether key presses are currently treated as text input.
-    pub fn typing(&self) -> bool {
-        let dialog = || self.dialog.as_ref().is_some_and(Dialog::is_typed);
+    pub fn is_typing(&self) -> bool {
+        let dialog = || self.dialog.as_ref().is_some_and(Dialog::takes_text_input);
         self.filtering || self.shell.line.is_some() || dialog()
     }
 
-    fn act(&mut self, action: Action) -> Effect {
+    fn handle_action(&mut self, action: Action) -> Effect {
         if let Some(dialog) = self.dialog.take() {
-            return self.in_dialog(dialog, action);
+            return self.handle_dialog_key(dialog, action);
         }
         if let Some(output) = self.shell.output.take() {
-            return self.in_output(output, action);
+            return self.handle_output_key(output, action);
         }
         match action {
             Action::Quit => return Effect::Quit,
             Action::Help => self.help = if self.help.is_some() { None } else { Some(0) },
-            Action::Release if self.help.is_some() => self.help = None,
-            Action::Release if self.range.is_some() => self.range = None,
-            Action::Release if self.screen == Screen::Node => self.show(self.behind),
-            Action::Release if self.selected.is_none() => self.set_filter(""),
-            Action::Release => self.select(None),
-            Action::Down => self.step(1),
-            Action::Up => self.step(-1),
-            Action::First => self.step(isize::MIN),
-            Action::Last => self.step(isize::MAX),
-            Action::PageDown => self.step(PAGE),
-            Action::PageUp => self.step(-PAGE),
-            Action::NextProblem => self.next_problem(),
+            Action::Escape if self.help.is_some() => self.help = None,
+            Action::Escape if self.range.is_some() => self.range = None,
+            Action::Escape if self.screen == Screen::Node => self.show(self.previous_screen),
+            Action::Escape if self.selected.is_none() => self.set_filter(""),
+            Action::Escape => self.select(None),
+            Action::Down => self.move_cursor(1),
+            Action::Up => self.move_cursor(-1),
+            Action::First => self.move_cursor(isize::MIN),
+            Action::Last => self.move_cursor(isize::MAX),
+            Action::PageDown => self.move_cursor(PAGE_ROWS),
+            Action::PageUp => self.move_cursor(-PAGE_ROWS),
+            Action::NextProblem => self.select_next_problem(),
             Action::Filter if self.help.is_none() => {
                 self.filtering = true;
                 self.set_filter("");
             }
             Action::Filter => {}
-            Action::Sort => self.sort_by_next(),
+            Action::Sort => self.sort_by_next_column(),
             Action::Reverse => self.sort_by(self.sort, !self.reversed),
             Action::Overview => self.show(Screen::Overview),
             Action::Ring => self.show(Screen::Ring),
@@ -398,28 +403,30 @@ impl App {
             Action::Requests => self.show(Screen::Requests),
             Action::Moves => self.show(Screen::Moves),
             Action::Log => self.show(Screen::Log),
-            Action::Enter => self.open(),
-            Action::Pause => self.pause(),
-            Action::Back => self.travel_back(),
-            Action::Forward => self.travel_forward(),
-            Action::Span => self.widen(),
-            Action::Copy => return self.copy(self.command()),
+            Action::Enter => self.open_node(),
+            Action::Pause => self.toggle_pause(),
+            Action::Back => self.step_back(),
+            Action::Forward => self.step_forward(),
+            Action::CycleSpan => self.cycle_span(),
+            Action::Copy => return self.copy(self.equivalent_command()),
             Action::Admin => self.open_dialog(),
             Action::Command => self.open_shell(),
             Action::Left | Action::Right => {}
-            Action::Mouse => {
+            Action::ToggleMouse => {
                 self.mouse = !self.mouse;
                 return Effect::Mouse(self.mouse);
             }
-            Action::Slower => return self.pace(INTERVALS.into_iter().find(|i| *i > self.interval)),
+            Action::Slower => {
+                return self.set_interval(INTERVALS.into_iter().find(|i| *i > self.interval));
+            }
             Action::Faster => {
-                return self.pace(INTERVALS.into_iter().rev().find(|i| *i < self.interval));
+                return self.set_interval(INTERVALS.into_iter().rev().find(|i| *i < self.interval));
             }
         }
         Effect::None
     }
 
-    fn edit(&mut self, edit: Edit) -> Effect {
+    fn handle_edit(&mut self, edit: Edit) -> Effect {
         if self.shell.line.is_some() {
             return self.type_command(edit);
         }
@@ -428,38 +435,38 @@ impl App {
         }
         let mut text = self.filter.text().to_owned();
         match edit {
-            Edit::Previous => self.step(-1),
-            Edit::Next => self.step(1),
+            Edit::Previous => self.move_cursor(-1),
+            Edit::Next => self.move_cursor(1),
             edit => {
                 edit.apply(&mut text);
-                self.filtering &= !matches!(edit, Edit::Keep | Edit::Drop);
+                self.filtering &= !matches!(edit, Edit::Submit | Edit::Cancel);
                 self.set_filter(&text);
             }
         }
         Effect::None
     }
 
-    fn click(&mut self, target: Target) {
+    fn handle_click(&mut self, target: ClickTarget) {
         match target {
-            Target::Key(_) | Target::Place(_) => {}
-            Target::Node(uid) if self.selected.as_ref() == Some(&uid) => self.open(),
-            Target::Node(uid) => self.select(Some(uid)),
-            Target::Sort(sort) => {
+            ClickTarget::Key(_) | ClickTarget::DialogItem(_) => {}
+            ClickTarget::Node(uid) if self.selected.as_ref() == Some(&uid) => self.open_node(),
+            ClickTarget::Node(uid) => self.select(Some(uid)),
+            ClickTarget::Sort(sort) => {
                 let again = self.sort == Some(sort);
                 self.sort_by(Some(sort), again && !self.reversed);
             }
-            Target::Moment(moment) => self.point_at(moment),
+            ClickTarget::Time(moment) => self.click_time(moment),
         }
     }
 
     /// Returns the log entries that match the filter, newest first.
-    pub fn events(&self) -> Vec<&Entry> {
+    pub fn events(&self) -> Vec<&LogEntry> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
-        let holds = |entry: &&Entry| self.filter.holds(&entry.haystack(), |_| None);
-        cluster.log.newest().filter(holds).collect()
+        let matches = |entry: &&LogEntry| self.filter.matches(&entry.search_text(), |_| None);
+        cluster.log.newest_first().filter(matches).collect()
     }
 
-    fn pace(&mut self, interval: Option<Millis>) -> Effect {
+    fn set_interval(&mut self, interval: Option<Millis>) -> Effect {
         let Some(interval) = interval else {
             return Effect::None;
         };

@@ -1,6 +1,6 @@
 //! Command-line arguments, combined with the environment and kvctl's configuration file.
 
-use crate::app::{INTERVAL_MAX, INTERVAL_MIN, Rights, Screen};
+use crate::app::{INTERVAL_MAX, INTERVAL_MIN, Permissions, Screen};
 use crate::state::Millis;
 use crate::view::theme::{Background, Palette, Theme};
 use clap::{Parser, ValueEnum};
@@ -26,7 +26,7 @@ pub struct Args {
     /// Node to connect to; may be repeated. Other nodes are discovered from the first one that
     /// responds [default: the profile's endpoints, or 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT", env = "KVCTL_ENDPOINTS", value_delimiter = ',',
-          value_parser = endpoint)]
+          value_parser = parse_endpoint)]
     pub endpoint: Vec<String>,
 
     /// Connect over TLS and verify node certificates against this CA (PEM)
@@ -42,7 +42,7 @@ pub struct Args {
     pub tls_key: Option<PathBuf>,
 
     /// Sampling interval, from 0.25s to 60s
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     pub interval: Millis,
 
     /// View to show at startup
@@ -51,11 +51,11 @@ pub struct Args {
 
     /// When to use color; all information is also shown with symbols and text
     #[arg(long, value_name = "WHEN", default_value = "auto")]
-    pub color: When,
+    pub color: ColorChoice,
 
     /// Terminal background, used to choose readable colors
     #[arg(long, value_name = "SHADE", default_value = "auto")]
-    pub background: Ground,
+    pub background: BackgroundChoice,
 
     /// Draw with ASCII characters only
     #[arg(long)]
@@ -74,7 +74,7 @@ pub struct Args {
     pub replay: Option<PathBuf>,
 
     /// Playback speed multiplier, from 0.1 to 1000
-    #[arg(long, value_name = "FACTOR", default_value = "1", requires = "replay", value_parser = speed)]
+    #[arg(long, value_name = "FACTOR", default_value = "1", requires = "replay", value_parser = parse_speed)]
     pub speed: f64,
 
     /// Print one frame and exit
@@ -83,14 +83,14 @@ pub struct Args {
 
     /// Output format for --once
     #[arg(short, long, value_name = "FORMAT", default_value = "text", requires = "once")]
-    pub output: Output,
+    pub output: OutputFormat,
 
     /// Frame size for --once [default: the terminal size, or 80x24]
-    #[arg(long, value_name = "COLSxROWS", requires = "once", value_parser = size)]
+    #[arg(long, value_name = "COLSxROWS", requires = "once", value_parser = parse_size)]
     pub size: Option<(u16, u16)>,
 
     /// How long to sample before printing the --once frame; rates need two samples
-    #[arg(long = "for", value_name = "TIME", default_value = "2s", requires = "once", value_parser = sampling)]
+    #[arg(long = "for", value_name = "TIME", default_value = "2s", requires = "once", value_parser = parse_sampling_time)]
     pub sampling: Duration,
 }
 
@@ -128,7 +128,7 @@ impl View {
 
 /// The values of `--color`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum When {
+pub enum ColorChoice {
     /// Use color unless NO_COLOR is set or TERM is dumb
     Auto,
     Always,
@@ -137,7 +137,7 @@ pub enum When {
 
 /// The values of `--background`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Ground {
+pub enum BackgroundChoice {
     /// Detect from COLORFGBG; if it is not set, use colors that are readable on both
     Auto,
     Dark,
@@ -146,7 +146,7 @@ pub enum Ground {
 
 /// The output format of `--once`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// The screen as plain text
     Text,
     /// The screen with ANSI colors
@@ -173,20 +173,20 @@ pub struct ConnectOptions {
 
 /// The `protected` setting of each profile in the configuration file.
 #[derive(Debug, Default, Deserialize)]
-struct Guards {
+struct ProfileProtections {
     #[serde(default)]
-    profiles: BTreeMap<String, Guard>,
+    profiles: BTreeMap<String, ProfileProtection>,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct Guard {
+struct ProfileProtection {
     #[serde(default)]
     protected: bool,
 }
 
 impl ConnectOptions {
     /// Creates options for plaintext connections to `endpoints`.
-    pub fn clear(endpoints: Vec<String>) -> Self {
+    pub fn plaintext(endpoints: Vec<String>) -> Self {
         Self {
             endpoints,
             tls: ClientFiles::default(),
@@ -199,7 +199,7 @@ impl ConnectOptions {
 
 impl Args {
     /// Parses the command line and the environment. Exits the process on a usage error.
-    pub fn read() -> Self {
+    pub fn from_command_line() -> Self {
         proto::env::parse()
     }
 
@@ -214,13 +214,13 @@ impl Args {
     ) -> Result<ConnectOptions, String> {
         let variable = filled(variable);
         let mut profiles = Profiles::default();
-        let mut guards = Guards::default();
+        let mut guards = ProfileProtections::default();
         let mut folder = None;
         if let Some((path, must_exist)) = config_path(&variable) {
-            let of_file = |why: String| format!("config file {}: {why}", path.display());
-            let text = read_config(&path, must_exist).map_err(of_file)?;
-            profiles = toml::from_str(&text).map_err(|error| of_file(error.to_string()))?;
-            guards = toml::from_str(&text).map_err(|error| of_file(error.to_string()))?;
+            let config_error = |why: String| format!("config file {}: {why}", path.display());
+            let text = read_config(&path, must_exist).map_err(config_error)?;
+            profiles = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
+            guards = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
             folder = path.parent().map(Path::to_owned);
         }
         let profile = profiles.get(self.profile.as_deref())?;
@@ -247,11 +247,11 @@ impl Args {
     }
 
     /// Returns the kinds of commands that the user may run.
-    pub fn rights(&self, options: &ConnectOptions) -> Rights {
+    pub fn permissions(&self, options: &ConnectOptions) -> Permissions {
         match (&self.replay, self.admin) {
-            (Some(_), _) => Rights::None,
-            (None, false) => Rights::Read,
-            (None, true) => Rights::Admin {
+            (Some(_), _) => Permissions::None,
+            (None, false) => Permissions::Read,
+            (None, true) => Permissions::Admin {
                 cluster_id: options.cluster_id.clone(),
                 protected: options.profile.clone().filter(|_| options.protected),
             },
@@ -263,9 +263,9 @@ impl Args {
         let set = filled(variable);
         let term = set("TERM").unwrap_or_default();
         let mono = match self.color {
-            When::Never => true,
-            When::Always => false,
-            When::Auto => set("NO_COLOR").is_some() || term == "dumb",
+            ColorChoice::Never => true,
+            ColorChoice::Always => false,
+            ColorChoice::Auto => set("NO_COLOR").is_some() || term == "dumb",
         };
         let truecolor =
             set("COLORTERM").is_some_and(|depth| depth == "truecolor" || depth == "24bit");
@@ -276,11 +276,16 @@ impl Args {
             () => Palette::Ansi16,
         };
         // The format is "foreground;background". Colors 7 and 9 to 15 are light.
-        let told = set("COLORFGBG").and_then(|it| it.rsplit(';').next()?.parse::<u8>().ok());
-        let background = match (self.background, told) {
-            (Ground::Dark, _) | (Ground::Auto, Some(0..=6 | 8)) => Background::Dark,
-            (Ground::Light, _) | (Ground::Auto, Some(7 | 9..=15)) => Background::Light,
-            (Ground::Auto, _) => Background::Unknown,
+        let background_index =
+            set("COLORFGBG").and_then(|it| it.rsplit(';').next()?.parse::<u8>().ok());
+        let background = match (self.background, background_index) {
+            (BackgroundChoice::Dark, _) | (BackgroundChoice::Auto, Some(0..=6 | 8)) => {
+                Background::Dark
+            }
+            (BackgroundChoice::Light, _) | (BackgroundChoice::Auto, Some(7 | 9..=15)) => {
+                Background::Light
+            }
+            (BackgroundChoice::Auto, _) => Background::Unknown,
         };
         let locale = ["LC_ALL", "LC_CTYPE", "LANG"]
             .into_iter()
@@ -292,7 +297,7 @@ impl Args {
     }
 }
 
-fn endpoint(text: &str) -> Result<String, String> {
+fn parse_endpoint(text: &str) -> Result<String, String> {
     let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err("expected HOST:PORT".into());
@@ -300,8 +305,8 @@ fn endpoint(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn interval(text: &str) -> Result<Millis, String> {
-    let millis = time(text)?.as_millis() as Millis;
+fn parse_interval(text: &str) -> Result<Millis, String> {
+    let millis = parse_duration(text)?.as_millis() as Millis;
     if (INTERVAL_MIN..=INTERVAL_MAX).contains(&millis) {
         Ok(millis)
     } else {
@@ -309,23 +314,23 @@ fn interval(text: &str) -> Result<Millis, String> {
     }
 }
 
-fn sampling(text: &str) -> Result<Duration, String> {
-    let time = time(text)?;
+fn parse_sampling_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
     if time <= Duration::from_secs(3_600) { Ok(time) } else { Err("expected at most 1h".into()) }
 }
 
-fn speed(text: &str) -> Result<f64, String> {
+fn parse_speed(text: &str) -> Result<f64, String> {
     let speed = text.parse().ok().filter(|speed| (0.1..=1000.0).contains(speed));
     speed.ok_or_else(|| "expected 0.1 to 1000".into())
 }
 
 /// Parses a duration. A number without a unit is in seconds.
-fn time(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     proto::duration::parse_or_seconds(text)
         .ok_or_else(|| "expected a duration such as 2s or 250ms".into())
 }
 
-fn size(text: &str) -> Result<(u16, u16), String> {
+fn parse_size(text: &str) -> Result<(u16, u16), String> {
     let sides = text
         .split_once('x')
         .and_then(|(columns, rows)| Some((columns.parse().ok()?, rows.parse().ok()?)));
@@ -337,7 +342,7 @@ fn size(text: &str) -> Result<(u16, u16), String> {
 
 #[cfg(test)]
 #[path = "../../tests/src/documented_commands.rs"]
-mod said;
+mod documented_commands;
 
 #[cfg(test)]
 mod tests {
@@ -352,24 +357,24 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn argument_definitions_are_valid() {
         use clap::CommandFactory;
         Args::command().debug_assert();
     }
 
     #[test]
-    fn every_kvtop_that_users_are_told_to_type_is_understood() {
-        let mut said = said::everywhere("kvtop");
+    fn documented_kvtop_commands_parse() {
+        let mut commands = documented_commands::find_all("kvtop");
         // Without a flag after the program name, the text is prose rather than a command.
-        said.retain(|it| it.words[1].starts_with('-'));
-        said::assert_understood(&said, 2, |it| {
+        commands.retain(|it| it.words[1].starts_with('-'));
+        documented_commands::assert_all_parse(&commands, 2, |it| {
             let words = it.words.iter().map(|word| word.replace("HOST:PORT", "host:7400"));
             Args::try_parse_from(words).map(drop)
         });
     }
 
     #[test]
-    fn colour_follows_the_flag_then_no_color_then_the_terminal() {
+    fn color_flag_overrides_no_color_and_terminal() {
         let utf8 = ("LANG", "en_US.UTF-8");
         assert_eq!(theme(&[], &[utf8, ("NO_COLOR", "1")]).palette, Palette::Mono);
         assert_eq!(
@@ -385,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn ascii_where_unicode_would_be_garbled() {
+    fn ascii_is_used_if_terminal_lacks_unicode() {
         assert!(theme(&[], &[]).ascii);
         assert!(theme(&[], &[("LANG", "C")]).ascii);
         assert!(theme(&[], &[("LANG", "en_US.UTF-8"), ("TERM", "linux")]).ascii);
@@ -393,16 +398,26 @@ mod tests {
     }
 
     #[test]
-    fn times_sizes_and_endpoints_are_checked() {
-        assert_eq!(interval("1s"), Ok(1_000));
-        assert_eq!(interval("250ms"), Ok(250));
-        assert!(interval("0.1s").is_err() && interval("2m").is_err() && interval("-1s").is_err());
-        assert_eq!(time("1.5"), Ok(Duration::from_millis(1_500)));
-        assert!(time("soon").is_err() && time("NaN").is_err() && sampling("9e99s").is_err());
-        assert_eq!(size("120x40"), Ok((120, 40)));
-        assert!(size("0x40").is_err() && size("120").is_err());
+    fn durations_sizes_and_endpoints_are_validated() {
+        assert_eq!(parse_interval("1s"), Ok(1_000));
+        assert_eq!(parse_interval("250ms"), Ok(250));
         assert!(
-            endpoint("[::1]:7400").is_ok() && endpoint("host").is_err() && endpoint(":1").is_err()
+            parse_interval("0.1s").is_err()
+                && parse_interval("2m").is_err()
+                && parse_interval("-1s").is_err()
+        );
+        assert_eq!(parse_duration("1.5"), Ok(Duration::from_millis(1_500)));
+        assert!(
+            parse_duration("soon").is_err()
+                && parse_duration("NaN").is_err()
+                && parse_sampling_time("9e99s").is_err()
+        );
+        assert_eq!(parse_size("120x40"), Ok((120, 40)));
+        assert!(parse_size("0x40").is_err() && parse_size("120").is_err());
+        assert!(
+            parse_endpoint("[::1]:7400").is_ok()
+                && parse_endpoint("host").is_err()
+                && parse_endpoint(":1").is_err()
         );
     }
 }

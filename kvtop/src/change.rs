@@ -1,6 +1,6 @@
 //! Admin actions and their equivalent kvctl commands.
 
-use crate::state::mode_word;
+use crate::state::mode_name;
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{NewMember, Plan, RemoveNode, ReplaceNode, SetKeyspace, SetNode};
@@ -11,9 +11,9 @@ pub enum AdminAction {
     /// A change that the cluster must plan before it is applied.
     Change(ChangeKind),
     /// Undrains a node if `on` is true, otherwise drains it.
-    Serving { node: String, on: bool },
+    SetServing { node: String, on: bool },
     /// Resumes an operation's transfers if `on` is true, otherwise pauses them.
-    Moving { op: String, on: bool },
+    SetTransferring { op: String, on: bool },
     /// Starts anti-entropy between a node and its peers.
     Repair { node: String },
 }
@@ -22,11 +22,11 @@ impl AdminAction {
     /// Returns the equivalent kvctl command.
     pub fn command(&self) -> String {
         match self {
-            Self::Change(wanted) => of_change(wanted),
-            Self::Serving { node, on: true } => format!("kvctl nodes undrain {}", quoted(node)),
-            Self::Serving { node, on: false } => format!("kvctl nodes drain {}", quoted(node)),
-            Self::Moving { op, on: true } => format!("kvctl ops resume {}", quoted(op)),
-            Self::Moving { op, on: false } => format!("kvctl ops pause {}", quoted(op)),
+            Self::Change(change) => change_command(change),
+            Self::SetServing { node, on: true } => format!("kvctl nodes undrain {}", quoted(node)),
+            Self::SetServing { node, on: false } => format!("kvctl nodes drain {}", quoted(node)),
+            Self::SetTransferring { op, on: true } => format!("kvctl ops resume {}", quoted(op)),
+            Self::SetTransferring { op, on: false } => format!("kvctl ops pause {}", quoted(op)),
             Self::Repair { node } => format!("kvctl repair start --node {}", quoted(node)),
         }
     }
@@ -35,13 +35,13 @@ impl AdminAction {
     pub fn effects(&self) -> &'static [&'static str] {
         match self {
             Self::Change(_) => &[],
-            Self::Serving { on: true, .. } => &["the node accepts client requests again"],
-            Self::Serving { on: false, .. } => &[
+            Self::SetServing { on: true, .. } => &["the node accepts client requests again"],
+            Self::SetServing { on: false, .. } => &[
                 "the node finishes requests in flight and rejects new client requests",
                 "it remains a replica and still serves reads and writes from peers",
             ],
-            Self::Moving { on: true, .. } => &["data transfers resume"],
-            Self::Moving { on: false, .. } => &[
+            Self::SetTransferring { on: true, .. } => &["data transfers resume"],
+            Self::SetTransferring { on: false, .. } => &[
                 "transfers stop until the operation is resumed; no data is lost",
                 "the old replicas keep serving, and writes go to both old and new replicas",
             ],
@@ -54,25 +54,26 @@ impl AdminAction {
 
     /// Returns the name of the affected node, keyspace or operation. Empty for cluster-wide
     /// actions.
-    pub fn whom(&self) -> &str {
+    pub fn target(&self) -> &str {
         match self {
-            Self::Change(wanted) => match wanted {
+            Self::Change(change) => match change {
                 ChangeKind::Remove(RemoveNode { node, .. })
                 | ChangeKind::Replace(ReplaceNode { node, .. })
                 | ChangeKind::Set(SetNode { node, .. }) => node,
-                ChangeKind::SetKeyspace(SetKeyspace { name, .. }) | ChangeKind::DropKeyspace(name) => name,
+                ChangeKind::SetKeyspace(SetKeyspace { name, .. })
+                | ChangeKind::DropKeyspace(name) => name,
                 ChangeKind::Undo(op) | ChangeKind::Cancel(op) => op,
                 _ => "",
             },
-            Self::Serving { node, .. } | Self::Repair { node } => node,
-            Self::Moving { op, .. } => op,
+            Self::SetServing { node, .. } | Self::Repair { node } => node,
+            Self::SetTransferring { op, .. } => op,
         }
     }
 }
 
-fn of_change(wanted: &ChangeKind) -> String {
+fn change_command(change: &ChangeKind) -> String {
     let dead = |dead: bool| if dead { " --dead" } else { "" };
-    match wanted {
+    match change {
         ChangeKind::Add(NewMember { name, address, zone, .. }) => {
             let add = format!("kvctl nodes add {}={}", quoted(name), quoted(address));
             if zone == "default" { add } else { format!("{add} --zone {}", quoted(zone)) }
@@ -92,7 +93,7 @@ fn of_change(wanted: &ChangeKind) -> String {
         ChangeKind::SetKeyspace(set) => {
             let (r, w) = (set.r.unwrap_or(1), set.w.unwrap_or(1));
             let command = format!("kvctl quorum set -k {} --r {r} --w {w}", quoted(&set.name));
-            format!("{command} --mode {}", mode_word(set.mode()))
+            format!("{command} --mode {}", mode_name(set.mode()))
         }
         ChangeKind::DropKeyspace(name) => format!("kvctl keyspaces delete {}", quoted(name)),
         ChangeKind::Undo(op) => format!("kvctl plan create --undo {}", quoted(op)),
@@ -120,7 +121,7 @@ pub enum Form {
 
 impl Form {
     /// Returns the prompt text.
-    pub fn asks(&self) -> String {
+    pub fn prompt(&self) -> String {
         match self {
             Self::Add { zones } if zones.len() > 1 => {
                 let zones = zones.join(", ");
@@ -140,7 +141,7 @@ impl Form {
     /// # Errors
     ///
     /// Returns a message if the input does not have the expected format.
-    pub fn filled(&self, text: &str) -> Result<AdminAction, String> {
+    pub fn parse_input(&self, text: &str) -> Result<AdminAction, String> {
         let mut words = text.split_whitespace();
         let (first, zone) = (words.next().unwrap_or_default(), words.next());
         let member = || {
@@ -182,18 +183,18 @@ impl Form {
 
 /// An admin request to the cluster.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Request {
+pub enum AdminRequest {
     /// Computes the plan for a change without applying it.
     Plan(ChangeKind),
     /// Applies a plan, provided that it is still current.
     Apply(Box<Plan>),
     /// Performs an action that needs no plan.
-    Do(AdminAction),
+    Perform(AdminAction),
 }
 
 /// The outcome of an admin request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum AdminResponse {
     Planned(Box<Plan>),
     /// The plan was out of date, so nothing was changed. Contains a new plan for the same change.
     Stale(Box<Plan>),
@@ -208,17 +209,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_form_takes_what_it_asks_for_and_names_the_command() {
+    fn form_validates_input_and_builds_the_command() {
         let replace = Form::Replace { node: "n 7".into(), dead: true };
-        let action = replace.filled(" n16=10.0.1.16:7400 ").unwrap();
+        let action = replace.parse_input(" n16=10.0.1.16:7400 ").unwrap();
         let command = "kvctl nodes replace 'n 7' --with n16=10.0.1.16:7400 --dead";
-        assert_eq!((action.command().as_str(), action.whom()), (command, "n 7"));
-        for wrong in ["", "n16", "=h:1", "n16=h", "n16=:7400", "n16=h:port"] {
-            assert!(replace.filled(wrong).is_err(), "{wrong}");
+        assert_eq!((action.command().as_str(), action.target()), (command, "n 7"));
+        for invalid in ["", "n16", "=h:1", "n16=h", "n16=:7400", "n16=h:port"] {
+            assert!(replace.parse_input(invalid).is_err(), "{invalid}");
         }
         let add = |zones: &[&str], text: &str| {
             let zones = zones.iter().map(|zone| (*zone).to_owned()).collect();
-            Form::Add { zones }.filled(text).map(|action| action.command())
+            Form::Add { zones }.parse_input(text).map(|action| action.command())
         };
         let command = || Ok("kvctl nodes add n4=h:1 --zone b".to_owned());
         assert_eq!(add(&["a", "b"], "n4=h:1 b"), command());
@@ -226,7 +227,7 @@ mod tests {
         assert_eq!(add(&["default"], "n4=h:1"), Ok("kvctl nodes add n4=h:1".to_owned()));
         assert!(add(&["a", "b"], "n4=h:1").is_err(), "the zone is ambiguous");
         let weight = Form::Weight { node: "n1".into() };
-        assert!(weight.filled("0").is_err() && weight.filled("-1").is_err());
-        assert_eq!(weight.filled("2").unwrap().command(), "kvctl nodes set n1 --weight 2");
+        assert!(weight.parse_input("0").is_err() && weight.parse_input("-1").is_err());
+        assert_eq!(weight.parse_input("2").unwrap().command(), "kvctl nodes set n1 --weight 2");
     }
 }

@@ -1,8 +1,8 @@
 //! The events that drive the dashboard.
 
-use crate::change::Answer;
+use crate::change::AdminResponse;
 use crate::keymap::{self, Action, Edit};
-use crate::state::{Meanings, Millis, Sort, Uid};
+use crate::state::{Millis, QuorumOptions, SortColumn, Uid};
 use crossterm::event::KeyEvent;
 use proto::v1::{
     ClusterView, EventsReply, LayoutView, OpsReply, PartitionsReply, RepairReply, SafetyReply,
@@ -16,31 +16,31 @@ pub enum Event {
     /// A key was pressed during text input.
     Typed(Edit),
     /// A clickable region was clicked.
-    Click(Target),
+    Click(ClickTarget),
     /// The mouse was dragged to this time in a chart.
     Dragged(Millis),
     /// The mouse button was released.
-    Dropped,
+    MouseReleased,
     /// A timer fired or the terminal was resized.
     Tick,
     /// An update from the network.
-    Feed(Feed),
+    Feed(FeedEvent),
     /// An update from a recording, with the time at which it was recorded.
-    Replayed(Feed, Millis),
+    Replayed(FeedEvent, Millis),
     /// The response to the admin request with this ID.
-    Answer(u64, Answer),
+    AdminResponse(u64, AdminResponse),
     /// Output lines from the kvctl command with this run ID.
-    Printed(u64, Vec<String>),
+    CommandOutput(u64, Vec<String>),
     /// The kvctl command with this run ID exited with the described status.
-    Ended(u64, String),
+    CommandExited(u64, String),
     /// The typed words, and the completion candidates for the last one.
-    Completed(Vec<String>, Vec<String>),
+    Completions(Vec<String>, Vec<String>),
 }
 
 impl Event {
     /// Translates a key press into an event, if the key is bound. While `typing`, editing keys take
     /// precedence over actions.
-    pub fn of_key(key: KeyEvent, typing: bool) -> Option<Self> {
+    pub fn from_key(key: KeyEvent, typing: bool) -> Option<Self> {
         let action = keymap::action(key).map(Self::Key);
         match keymap::edit(key).filter(|_| typing) {
             Some(edit) => Some(Self::Typed(edit)),
@@ -51,26 +51,26 @@ impl Event {
 
 /// The effect of clicking a region of the screen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum ClickTarget {
     /// Acts like a key press.
     Key(Action),
     /// Selects a node, or opens it if it is already selected.
     Node(Uid),
     /// Sorts by a column, or reverses the order if already sorted by it.
-    Sort(Sort),
+    Sort(SortColumn),
     /// Shows the cluster as of this time.
-    Moment(Millis),
+    Time(Millis),
     /// Focuses a dialog row or button, or activates it if it already has the focus.
-    Place(usize),
+    DialogItem(usize),
 }
 
 /// An update from the network task.
 #[derive(Clone, Debug)]
-pub enum Feed {
+pub enum FeedEvent {
     /// A connection to endpoint number `position` of `total` is being attempted.
     Trying { endpoint: String, position: usize, total: usize },
     /// A connection attempt failed.
-    Failed { endpoint: String, why: String },
+    Failed { endpoint: String, reason: String },
     /// All endpoints failed. The feed retries after a delay.
     Exhausted,
     /// The cluster state as seen by the connected node.
@@ -90,7 +90,7 @@ pub enum Feed {
     Events(Box<EventsReply>),
     /// The effects of alternative quorum settings for a keyspace. Fetched only when a view needs
     /// them.
-    Meanings(Meanings),
+    QuorumOptions(QuorumOptions),
     /// The sample stream ended.
-    Lost { endpoint: String, why: String },
+    Lost { endpoint: String, reason: String },
 }

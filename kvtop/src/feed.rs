@@ -7,12 +7,12 @@ mod details;
 mod events;
 mod replay;
 
-pub use replay::{Clock, replay};
+pub use replay::{ReplayClock, replay};
 
 use crate::args::ConnectOptions;
-use crate::change::Request;
-use crate::event::{Event, Feed};
-use crate::state::{HISTORY_SPAN, Millis, Wanted};
+use crate::change::AdminRequest;
+use crate::event::{Event, FeedEvent};
+use crate::state::{DetailQuery, HISTORY_SPAN, Millis};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::client::Client;
@@ -28,13 +28,13 @@ use tokio::time::{sleep, timeout};
 const EVENTS_MAX: usize = 16;
 
 /// Timeout for connecting to a node, and separately for its response.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the next endpoint is tried in parallel with those still pending.
-const RACE_STEP: Duration = Duration::from_millis(200);
+const CONNECT_STAGGER: Duration = Duration::from_millis(200);
 
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// A stream is considered lost after this much silence or three intervals, whichever is longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
@@ -44,37 +44,37 @@ const ALL_EVENTS_NODES_MAX: usize = 50;
 
 /// The input loop's handle to the feed. Dropping it stops the network task.
 #[derive(Debug)]
-pub struct Handle {
+pub struct FeedHandle {
     pub events: mpsc::Receiver<Event>,
     interval: watch::Sender<Millis>,
-    wanted: watch::Sender<Wanted>,
+    details: watch::Sender<DetailQuery>,
     /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
     /// The sender for admin responses. It is weak so that the channel closes when the feed ends.
-    answers: mpsc::WeakSender<Event>,
+    responses: mpsc::WeakSender<Event>,
 }
 
-impl Handle {
+impl FeedHandle {
     /// Sends an admin request to the currently connected node. Requests are never queued for a
     /// later connection.
-    pub fn ask(&self, number: u64, request: Request) {
-        let Some(answers) = self.answers.upgrade() else { return };
+    pub fn send_request(&self, number: u64, request: AdminRequest) {
+        let Some(responses) = self.responses.upgrade() else { return };
         let client = self.node.borrow().clone();
         tokio::spawn(async move {
-            let answer = change::ask(client, request).await;
+            let answer = change::send_request(client, request).await;
             // Sending fails only if the input loop has exited.
-            let _ = answers.send(Event::Answer(number, answer)).await;
+            let _ = responses.send(Event::AdminResponse(number, answer)).await;
         });
     }
 
     /// Sets the sampling interval.
-    pub fn pace(&self, interval: Millis) {
+    pub fn set_interval(&self, interval: Millis) {
         self.interval.send_replace(interval);
     }
 
     /// Sets the details to poll in addition to the samples.
-    pub fn want(&self, wanted: Wanted) {
-        self.wanted.send_if_modified(|now| {
+    pub fn set_details(&self, wanted: DetailQuery) {
+        self.details.send_if_modified(|now| {
             let changes = *now != wanted;
             *now = wanted;
             changes
@@ -83,105 +83,108 @@ impl Handle {
 }
 
 /// Starts the network task, which first tries the endpoints in `options`.
-pub fn start(options: ConnectOptions, interval: Millis) -> Handle {
+pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
-    let (want, wanted) = watch::channel(Wanted::default());
+    let (want, wanted) = watch::channel(DetailQuery::default());
     let (connected, node) = watch::channel(None);
-    let answers = sender.downgrade();
-    let follower = Follower {
-        given: options.endpoints,
+    let responses = sender.downgrade();
+    let follower = ClusterWatcher {
+        configured: options.endpoints,
         tls: options.tls,
-        learned: Vec::new(),
+        discovered: Vec::new(),
         cluster: None,
         interval: paced,
-        wanted,
+        details: wanted,
         connected,
         events: sender,
     };
     tokio::spawn(follower.run());
-    Handle { events, interval: pace, wanted: want, node, answers }
+    FeedHandle { events, interval: pace, details: want, node, responses }
 }
 
-struct Follower {
-    given: Vec<String>,
+struct ClusterWatcher {
+    configured: Vec<String>,
     tls: ClientFiles,
     /// Addresses of all members, with nodes that are up first.
-    learned: Vec<String>,
+    discovered: Vec<String>,
     /// ID of the monitored cluster.
     cluster: Option<Vec<u8>>,
     interval: watch::Receiver<Millis>,
-    wanted: watch::Receiver<Wanted>,
+    details: watch::Receiver<DetailQuery>,
     /// Publishes the client for the connected node, for use by admin requests.
     connected: watch::Sender<Option<Client>>,
     events: mpsc::Sender<Event>,
 }
 
 /// A connection to a node, with the first sample that it returned.
-struct Found {
+struct NodeConnection {
     endpoint: String,
     client: Client,
     view: ClusterView,
 }
 
-impl Follower {
+impl ClusterWatcher {
     async fn run(mut self) {
-        let mut pause = PAUSE_MIN;
+        let mut pause = BACKOFF_MIN;
         let mut lost = None;
         while !self.events.is_closed() {
             let found = tokio::select! {
-                found = self.find(lost.as_deref()) => found,
+                found = self.connect_to_any(lost.as_deref()) => found,
                 () = self.events.closed() => return,
             };
             let lasted = match found {
                 Some(found) => {
                     let endpoint = found.endpoint.clone();
                     self.connected.send_replace(Some(found.client.clone()));
-                    let (samples, why) = self.follow(found).await;
+                    let (samples, why) = self.stream_samples(found).await;
                     self.connected.send_replace(None);
-                    self.tell(Feed::Lost { endpoint: endpoint.clone(), why }).await;
+                    self.emit(FeedEvent::Lost { endpoint: endpoint.clone(), reason: why }).await;
                     lost = Some(endpoint);
                     samples > 1
                 }
                 None => {
-                    self.tell(Feed::Exhausted).await;
+                    self.emit(FeedEvent::Exhausted).await;
                     false
                 }
             };
             if lasted {
-                pause = PAUSE_MIN;
+                pause = BACKOFF_MIN;
                 continue;
             }
             sleep(jittered(pause)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Returns the first node to respond. A node that belongs to another cluster or to no cluster
     /// is used only if no other node responds.
-    async fn find(&self, lost: Option<&str>) -> Option<Found> {
+    async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.endpoints(lost);
         let total = endpoints.len();
         let mut waiting = (1..).zip(endpoints).peekable();
         let mut racing = FuturesUnordered::new();
-        let mut stranger = None;
+        let mut foreign_node = None;
         loop {
             match waiting.next() {
                 Some((position, endpoint)) => {
-                    self.tell(Feed::Trying { endpoint: endpoint.clone(), position, total }).await;
-                    racing.push(ask(endpoint, &self.tls));
+                    self.emit(FeedEvent::Trying { endpoint: endpoint.clone(), position, total })
+                        .await;
+                    racing.push(connect(endpoint, &self.tls));
                 }
-                None if racing.is_empty() => return stranger,
+                None if racing.is_empty() => return foreign_node,
                 None => {}
             }
             let outcome = tokio::select! {
                 outcome = racing.next() => outcome,
-                () = sleep(RACE_STEP), if waiting.peek().is_some() => None,
+                () = sleep(CONNECT_STAGGER), if waiting.peek().is_some() => None,
             };
             match outcome {
-                Some(Ok(found)) if self.is_ours(&found.view) => return Some(found),
-                Some(Ok(found)) => stranger = stranger.or(Some(found)),
-                Some(Err((endpoint, why))) => self.tell(Feed::Failed { endpoint, why }).await,
+                Some(Ok(found)) if self.is_monitored_cluster(&found.view) => return Some(found),
+                Some(Ok(found)) => foreign_node = foreign_node.or(Some(found)),
+                Some(Err((endpoint, why))) => {
+                    self.emit(FeedEvent::Failed { endpoint, reason: why }).await
+                }
                 None => {}
             }
         }
@@ -189,19 +192,19 @@ impl Follower {
 
     /// Forwards the node's samples until the stream ends. Returns the number of samples and the
     /// reason why the stream ended.
-    async fn follow(&mut self, found: Found) -> (usize, String) {
+    async fn stream_samples(&mut self, found: NodeConnection) -> (usize, String) {
         let mut admin = found.client.admin();
         // Dropping the set aborts the polling task when this connection ends.
-        let mut asking = JoinSet::new();
-        let (client, wanted) = (found.client.clone(), self.wanted.clone());
-        asking.spawn(details::run(client, wanted, since(&found.view), self.events.clone()));
-        let mut last_event = self.take(found.view).await;
+        let mut pollers = JoinSet::new();
+        let (client, wanted) = (found.client.clone(), self.details.clone());
+        pollers.spawn(details::run(client, wanted, events_start(&found.view), self.events.clone()));
+        let mut last_event = self.forward_sample(found.view).await;
         let mut samples = 1;
         loop {
             let interval = *self.interval.borrow_and_update();
             let request =
                 WatchClusterRequest { interval_ms: interval as u32, events_since: last_event };
-            let mut stream = match timeout(ANSWER_MAX, admin.watch_cluster(request)).await {
+            let mut stream = match timeout(RESPONSE_TIMEOUT, admin.watch_cluster(request)).await {
                 Ok(Ok(reply)) => reply.into_inner(),
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
                 Err(_) => return (samples, "did not respond".into()),
@@ -215,7 +218,7 @@ impl Follower {
                 };
                 match message {
                     Ok(Ok(Some(view))) => {
-                        last_event = last_event.max(self.take(view).await);
+                        last_event = last_event.max(self.forward_sample(view).await);
                         samples += 1;
                     }
                     Ok(Ok(None)) => return (samples, "closed the stream".into()),
@@ -227,14 +230,14 @@ impl Follower {
     }
 
     /// Forwards a sample and returns the sequence number of its last event.
-    async fn take(&mut self, view: ClusterView) -> u64 {
-        self.learn(&view);
+    async fn forward_sample(&mut self, view: ClusterView) -> u64 {
+        self.discover_members(&view);
         let last_event = view.events.iter().map(|event| event.seq).max().unwrap_or(0);
-        self.tell(Feed::Sample(Box::new(view))).await;
+        self.emit(FeedEvent::Sample(Box::new(view))).await;
         last_event
     }
 
-    fn learn(&mut self, view: &ClusterView) {
+    fn discover_members(&mut self, view: &ClusterView) {
         if !view.id.is_empty() {
             self.cluster = Some(view.id.to_vec());
         }
@@ -244,10 +247,10 @@ impl Follower {
                 .filter(move |node| (node.state() == NodeState::Up) == wanted)
                 .map(|node| node.address.clone())
         };
-        self.learned = up(true).chain(up(false)).filter(|address| !address.is_empty()).collect();
+        self.discovered = up(true).chain(up(false)).filter(|address| !address.is_empty()).collect();
     }
 
-    fn is_ours(&self, view: &ClusterView) -> bool {
+    fn is_monitored_cluster(&self, view: &ClusterView) -> bool {
         !view.id.is_empty() && self.cluster.as_ref().is_none_or(|id| *id == view.id)
     }
 
@@ -255,7 +258,7 @@ impl Follower {
     /// then the configured endpoints. The endpoint that was just lost comes last.
     fn endpoints(&self, lost: Option<&str>) -> Vec<String> {
         let mut endpoints: Vec<String> = Vec::new();
-        for endpoint in self.learned.iter().chain(&self.given) {
+        for endpoint in self.discovered.iter().chain(&self.configured) {
             if !endpoints.contains(endpoint) {
                 endpoints.push(endpoint.clone());
             }
@@ -264,7 +267,7 @@ impl Follower {
         endpoints
     }
 
-    async fn tell(&self, feed: Feed) {
+    async fn emit(&self, feed: FeedEvent) {
         // Sending fails only if the input loop has exited, which `run` detects.
         let _ = self.events.send(Event::Feed(feed)).await;
     }
@@ -272,31 +275,38 @@ impl Follower {
 
 /// Returns the start time for event requests. It is limited in large clusters, whose nodes together
 /// retain more events than a user could read.
-fn since(view: &ClusterView) -> events::Since {
+fn events_start(view: &ClusterView) -> events::StartTime {
     let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
-    events::Since(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
+    events::StartTime(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
 }
 
 /// Connects to a node and fetches its cluster view. A frozen process still accepts connections, so
 /// only a response counts as success.
-async fn ask(endpoint: String, tls: &ClientFiles) -> Result<Found, (String, String)> {
+async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
-        Err(error) => return Err((endpoint, format!("was skipped because the TLS files failed to load: {error}"))),
+        Err(error) => {
+            return Err((
+                endpoint,
+                format!("was skipped because the TLS files failed to load: {error}"),
+            ));
+        }
     };
     let at = std::slice::from_ref(&endpoint);
-    let client = match Client::connect_by(&dial, at, ANSWER_MAX).await {
+    let client = match Client::connect_by(&dial, at, RESPONSE_TIMEOUT).await {
         Ok(client) => client,
         Err(unreachable) => {
             let why = unreachable.tried.into_iter().map(|(_, why)| why).next().unwrap_or_default();
             return Err((endpoint, why));
         }
     };
-    let asked = timeout(ANSWER_MAX, client.call(GetClusterRequest::default(), None)).await;
-    match asked {
-        Ok(Ok(view)) => Ok(Found { endpoint, client, view }),
+    let response = timeout(RESPONSE_TIMEOUT, client.call(GetClusterRequest::default(), None)).await;
+    match response {
+        Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),
         Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
-        Err(_) => Err((endpoint, format!("did not respond within {} s", ANSWER_MAX.as_secs()))),
+        Err(_) => {
+            Err((endpoint, format!("did not respond within {} s", RESPONSE_TIMEOUT.as_secs())))
+        }
     }
 }
 
@@ -312,39 +322,43 @@ mod tests {
     use super::*;
     use proto::v1::NodeView;
 
-    fn follower() -> Follower {
-        Follower {
-            given: vec!["a:1".into(), "seed:9".into()],
+    fn watcher() -> ClusterWatcher {
+        ClusterWatcher {
+            configured: vec!["a:1".into(), "seed:9".into()],
             tls: ClientFiles::default(),
-            learned: Vec::new(),
+            discovered: Vec::new(),
             cluster: None,
             interval: watch::channel(1_000).1,
-            wanted: watch::channel(Wanted::default()).1,
+            details: watch::channel(DetailQuery::default()).1,
             connected: watch::channel(None).0,
             events: mpsc::channel(1).0,
         }
     }
 
     #[test]
-    fn a_node_without_a_cluster_hides_no_other() {
-        let mut follower = follower();
+    fn node_without_a_cluster_is_not_preferred() {
+        let mut follower = watcher();
         let of = |id: &'static [u8]| ClusterView { id: id.into(), ..Default::default() };
-        assert!(!follower.is_ours(&of(b"")) && follower.is_ours(&of(b"1")));
-        follower.learn(&of(b"2"));
-        assert!(!follower.is_ours(&of(b"")) && !follower.is_ours(&of(b"1")));
-        assert!(follower.is_ours(&of(b"2")));
+        assert!(
+            !follower.is_monitored_cluster(&of(b"")) && follower.is_monitored_cluster(&of(b"1"))
+        );
+        follower.discover_members(&of(b"2"));
+        assert!(
+            !follower.is_monitored_cluster(&of(b"")) && !follower.is_monitored_cluster(&of(b"1"))
+        );
+        assert!(follower.is_monitored_cluster(&of(b"2")));
     }
 
     #[test]
-    fn members_that_are_up_are_tried_first_and_the_lost_one_last() {
+    fn live_members_are_tried_first_and_lost_endpoint_last() {
         let node = |address: &str, state: NodeState| NodeView {
             address: address.into(),
             state: state as i32,
             ..Default::default()
         };
-        let mut follower = follower();
+        let mut follower = watcher();
         assert_eq!(follower.endpoints(None), ["a:1", "seed:9"]);
-        follower.learn(&ClusterView {
+        follower.discover_members(&ClusterView {
             nodes: vec![
                 node("a:1", NodeState::Up),
                 node("b:1", NodeState::Down),

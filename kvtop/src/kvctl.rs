@@ -4,7 +4,7 @@ pub use proto::shell::split as words;
 
 /// Commands that change neither the cluster nor its data. Any unlisted command is assumed to make
 /// changes, because a newer kvctl may have commands that kvtop does not know.
-pub const READING: [&str; 30] = [
+pub const READ_ONLY_COMMANDS: [&str; 30] = [
     "certs list",
     "check",
     "compact status",
@@ -38,13 +38,14 @@ pub const READING: [&str; 30] = [
 ];
 
 /// Read-only commands that have no subcommands and take no positional arguments.
-const REPORTS: [&str; 2] = ["status", "version"];
+const READ_ONLY_REPORTS: [&str; 2] = ["status", "version"];
 
 /// Returns whether a command is read-only. The command name must come first, because only kvctl
 /// knows whether a preceding flag takes a value.
-pub fn only_reads(words: &[String]) -> bool {
+pub fn is_read_only(words: &[String]) -> bool {
     let name = |count: usize| words.get(..count).map(|words| words.join(" "));
-    let known = |name: String| READING.iter().chain(&REPORTS).any(|it| **it == name);
+    let known =
+        |name: String| READ_ONLY_COMMANDS.iter().chain(&READ_ONLY_REPORTS).any(|it| **it == name);
     name(1).is_some_and(known) || name(2).is_some_and(known)
 }
 
@@ -54,13 +55,17 @@ mod tests {
     use proptest::prelude::*;
     use proto::shell::quoted;
 
-    fn reads(line: &str) -> bool {
-        only_reads(&words(line).unwrap())
+    fn is_read_only_line(line: &str) -> bool {
+        is_read_only(&words(line).unwrap())
     }
 
     #[test]
-    fn only_what_is_known_to_read_does() {
-        assert!(reads("status") && reads("nodes list --zone a") && reads("get 'a key' --r 1"));
+    fn only_listed_commands_are_read_only() {
+        assert!(
+            is_read_only_line("status")
+                && is_read_only_line("nodes list --zone a")
+                && is_read_only_line("get 'a key' --r 1")
+        );
         for changes in [
             "",
             "put k v",
@@ -72,12 +77,12 @@ mod tests {
             "statuses",
             "ops cancel op-1",
         ] {
-            assert!(!reads(changes), "{changes}");
+            assert!(!is_read_only_line(changes), "{changes}");
         }
     }
 
     #[test]
-    fn words_are_those_of_a_shell() {
+    fn words_are_split_like_in_a_shell() {
         let of = |line| words(line).unwrap();
         assert_eq!(of(r#"  put 'a b' "c \" d"e\ f '' "#), ["put", "a b", "c \" de f", ""]);
         assert_eq!(of(""), [""; 0]);
@@ -86,7 +91,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_quoted_comes_back(all in prop::collection::vec(any::<String>(), 0..5)) {
+        fn quoted_words_round_trip(all in prop::collection::vec(any::<String>(), 0..5)) {
             let line = all.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
             prop_assert_eq!(words(&line).unwrap(), all);
         }

@@ -4,13 +4,13 @@ use anyhow::{Context, Result};
 use crossterm::event::{Event as TerminalEvent, EventStream, MouseButton, MouseEventKind};
 use futures_util::StreamExt;
 use kvtop::app::{App, Effect};
-use kvtop::args::{Args, ConnectOptions, Output};
-use kvtop::event::{Event, Target};
+use kvtop::args::{Args, ConnectOptions, OutputFormat};
+use kvtop::event::{ClickTarget, Event};
 use kvtop::keymap::Action;
 use kvtop::record::Recorder;
-use kvtop::run::Runner;
-use kvtop::terminal::Screen;
-use kvtop::view::Spots;
+use kvtop::run::CommandRunner;
+use kvtop::terminal::TerminalSession;
+use kvtop::view::ClickMap;
 use kvtop::view::theme::Theme;
 use kvtop::{feed, once, state::Millis, terminal, view};
 use std::fs::File;
@@ -24,18 +24,18 @@ use tokio::time::MissedTickBehavior;
 const TICK: Duration = Duration::from_secs(1);
 
 /// Maximum time that a redraw is deferred in order to batch queued events.
-const GATHER_MAX: Duration = Duration::from_millis(50);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 6;
 const EXIT_NOT_OK: u8 = 11;
 
 fn main() -> ExitCode {
-    let args = Args::read();
+    let args = Args::from_command_line();
     match run(args) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            say(&format!("{error:#}"));
+            print_error(&format!("{error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -43,8 +43,8 @@ fn main() -> ExitCode {
 
 /// Prints an error to stderr. Write errors are ignored, because the exit code also reports the
 /// failure.
-fn say(what: &str) {
-    let _ = writeln!(stderr(), "kvtop: {what}");
+fn print_error(message: &str) {
+    let _ = writeln!(stderr(), "kvtop: {message}");
 }
 
 fn run(args: Args) -> Result<u8> {
@@ -54,71 +54,74 @@ fn run(args: Args) -> Result<u8> {
     let options = match args.connect_options(|name| std::env::var(name).ok()) {
         Ok(options) => options,
         Err(why) => {
-            say(&why);
+            print_error(&why);
             return Ok(EXIT_USAGE);
         }
     };
     let code = if args.once || !stdout().is_terminal() {
-        runtime.block_on(print(args, options, theme))
+        runtime.block_on(print_one_frame(args, options, theme))
     } else {
-        runtime.block_on(dashboard(args, options, theme))
+        runtime.block_on(run_dashboard(args, options, theme))
     };
     // A slow DNS lookup must not delay the exit.
     runtime.shutdown_background();
     code
 }
 
-async fn print(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
-    let (endpoints, source) = (options.endpoints.clone(), Source::open(&args, options)?);
+async fn print_one_frame(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
+    let (endpoints, source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
     let mut app = App::new(&endpoints, args.interval, source.now());
     app.show(args.view.screen());
-    source.feed.want(app.wants());
+    source.feed.set_details(app.required_details());
     let clock = source.clock;
-    let app = match once::collect(app, source.feed, args.sampling, || time(clock)).await {
+    let app = match once::collect(app, source.feed, args.sampling, || current_time(clock)).await {
         Ok(app) => app,
         Err(why) => {
-            say(&why);
+            print_error(&why);
             return Ok(EXIT_UNREACHABLE);
         }
     };
     let size = args.size.or_else(terminal_size).unwrap_or((80, 24));
     let printed = match args.output {
-        Output::Text => once::text(&app, &theme, size),
-        Output::Ansi => once::ansi(&app, &theme, size),
-        Output::Json => format!("{:#}\n", once::json(&app)),
+        OutputFormat::Text => once::text(&app, &theme, size),
+        OutputFormat::Ansi => once::ansi(&app, &theme, size),
+        OutputFormat::Json => format!("{:#}\n", once::json(&app)),
     };
     match stdout().write_all(printed.as_bytes()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error).context("failed to write to stdout"),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            return Err(error).context("failed to write to stdout");
+        }
         _ => {}
     }
     if !args.once {
-        say("stdout is not a terminal, so only one frame was printed; see --once");
+        print_error("stdout is not a terminal, so only one frame was printed; see --once");
     }
-    let well = app.cluster().is_some_and(|cluster| cluster.level() == kvtop::state::Level::Ok);
-    Ok(if well && !app.stale() { 0 } else { EXIT_NOT_OK })
+    let healthy =
+        app.cluster().is_some_and(|cluster| cluster.severity() == kvtop::state::Severity::Ok);
+    Ok(if healthy && !app.is_stale() { 0 } else { EXIT_NOT_OK })
 }
 
-async fn dashboard(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
-    let mut runner = Runner::new(&options);
-    let ended = show(args, options, theme, &mut runner).await;
-    runner.end().await;
+async fn run_dashboard(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
+    let mut runner = CommandRunner::new(&options);
+    let ended = run_event_loop(args, options, theme, &mut runner).await;
+    runner.shutdown().await;
     ended
 }
 
-async fn show(
+async fn run_event_loop(
     args: Args,
     options: ConnectOptions,
     theme: Theme,
-    runner: &mut Runner,
+    runner: &mut CommandRunner,
 ) -> Result<u8> {
     let mut signals = Signals::new()?;
-    let rights = args.rights(&options);
-    let (endpoints, mut source) = (options.endpoints.clone(), Source::open(&args, options)?);
-    let mut screen = Screen::take().context("failed to initialize the terminal")?;
+    let rights = args.permissions(&options);
+    let (endpoints, mut source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
+    let mut screen = TerminalSession::enter().context("failed to initialize the terminal")?;
     let mut app = App::new(&endpoints, args.interval, source.now());
-    app.rights = rights;
+    app.permissions = rights;
     app.show(args.view.screen());
-    let mut spots = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
+    let mut click_map = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
     let mut keys = EventStream::new();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -129,7 +132,7 @@ async fn show(
             biased;
             code = signals.next() => return Ok(code),
             key = keys.next() => match key {
-                Some(key) => pressed(&key.context("failed to read terminal input")?, app.typing(), &spots),
+                Some(key) => translate_input(&key.context("failed to read terminal input")?, app.is_typing(), &click_map),
                 None => return Ok(0),
             },
             event = source.feed.events.recv() => Some(event.context("the network task ended unexpectedly")?),
@@ -137,53 +140,56 @@ async fn show(
             _ = tick.tick() => Some(Event::Tick),
         };
         let Some(event) = event else { continue };
-        source.keep(&event);
+        source.record(&event);
         match app.update(event, source.now()) {
             Effect::Quit => return Ok(0),
-            Effect::Interval(interval) => source.feed.pace(interval),
-            Effect::Mouse(on) => screen.mouse(on)?,
+            Effect::Interval(interval) => source.feed.set_interval(interval),
+            Effect::Mouse(on) => screen.set_mouse_capture(on)?,
             Effect::Copy(text) => screen.copy(&text)?,
-            Effect::Ask(number, request) => source.feed.ask(number, request),
+            Effect::Send(number, request) => source.feed.send_request(number, request),
             Effect::Run(number, words) => runner.run(number, words, app.addresses()),
             Effect::Stop => runner.stop(),
             Effect::Complete(words) => runner.complete(words, app.addresses()),
             Effect::None => {}
         }
-        source.want(&app);
+        source.request_details(&app);
         let since = *waiting.get_or_insert_with(Instant::now);
-        if !source.feed.events.is_empty() && since.elapsed() < GATHER_MAX {
+        if !source.feed.events.is_empty() && since.elapsed() < BATCH_DELAY_MAX {
             continue;
         }
         waiting = None;
-        spots = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
+        click_map = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
         // The displayed ages are current again, so restart the timer.
         tick.reset();
-        panic_if_asked();
+        panic_if_requested();
     }
 }
 
 /// The event source, and the optional recorder that events are copied to.
-struct Source {
-    feed: feed::Handle,
+struct EventSource {
+    feed: feed::FeedHandle,
     /// The playback clock, when replaying a recording.
-    clock: Option<feed::Clock>,
+    clock: Option<feed::ReplayClock>,
     recorder: Option<Recorder<File>>,
 }
 
-impl Source {
+impl EventSource {
     fn open(args: &Args, options: ConnectOptions) -> Result<Self> {
         let recorder = match &args.record {
             None => None,
             Some(path) => {
                 let file = File::create(path).and_then(Recorder::new);
-                Some(file.with_context(|| format!("failed to create recording {}", path.display()))?)
+                Some(
+                    file.with_context(|| format!("failed to create recording {}", path.display()))?,
+                )
             }
         };
         let (feed, clock) = match &args.replay {
             None => (feed::start(options, args.interval), None),
             Some(path) => {
                 let played = feed::replay(path, args.speed);
-                let (feed, clock) = played.with_context(|| format!("failed to replay {}", path.display()))?;
+                let (feed, clock) =
+                    played.with_context(|| format!("failed to replay {}", path.display()))?;
                 (feed, Some(clock))
             }
         };
@@ -191,20 +197,24 @@ impl Source {
     }
 
     fn now(&self) -> Millis {
-        time(self.clock)
+        current_time(self.clock)
     }
 
     /// Requests the details for the current view. While recording, requests the details for all
     /// views so that the replay can show any of them.
-    fn want(&self, app: &App) {
-        self.feed.want(if self.recorder.is_some() { app.wants_all() } else { app.wants() });
+    fn request_details(&self, app: &App) {
+        self.feed.set_details(if self.recorder.is_some() {
+            app.all_details()
+        } else {
+            app.required_details()
+        });
     }
 
     /// Records a feed event. A write error, such as a full disk, stops the recording but not the
     /// dashboard.
-    fn keep(&mut self, event: &Event) {
+    fn record(&mut self, event: &Event) {
         if let (Event::Feed(feed), Some(recorder)) = (event, &mut self.recorder)
-            && recorder.keep(feed, now()).is_err()
+            && recorder.append(feed, now()).is_err()
         {
             self.recorder = None;
         }
@@ -212,18 +222,20 @@ impl Source {
 }
 
 /// Translates terminal input into an event, using the clickable regions of the last frame.
-fn pressed(event: &TerminalEvent, typing: bool, spots: &Spots) -> Option<Event> {
+fn translate_input(event: &TerminalEvent, typing: bool, click_map: &ClickMap) -> Option<Event> {
     match event {
-        TerminalEvent::Key(key) => Event::of_key(*key, typing),
+        TerminalEvent::Key(key) => Event::from_key(*key, typing),
         TerminalEvent::Mouse(mouse) => match mouse.kind {
             MouseEventKind::Down(MouseButton::Left) => {
-                spots.at(mouse.column, mouse.row).cloned().map(Event::Click)
+                click_map.target_at(mouse.column, mouse.row).cloned().map(Event::Click)
             }
-            MouseEventKind::Drag(MouseButton::Left) => match spots.at(mouse.column, mouse.row) {
-                Some(Target::Moment(moment)) => Some(Event::Dragged(*moment)),
-                _ => None,
-            },
-            MouseEventKind::Up(MouseButton::Left) => Some(Event::Dropped),
+            MouseEventKind::Drag(MouseButton::Left) => {
+                match click_map.target_at(mouse.column, mouse.row) {
+                    Some(ClickTarget::Time(moment)) => Some(Event::Dragged(*moment)),
+                    _ => None,
+                }
+            }
+            MouseEventKind::Up(MouseButton::Left) => Some(Event::MouseReleased),
             MouseEventKind::ScrollDown => Some(Event::Key(Action::Down)),
             MouseEventKind::ScrollUp => Some(Event::Key(Action::Up)),
             _ => None,
@@ -258,7 +270,7 @@ impl Signals {
     }
 }
 
-fn time(recorded: Option<feed::Clock>) -> Millis {
+fn current_time(recorded: Option<feed::ReplayClock>) -> Millis {
     recorded.map_or_else(now, |clock| clock.now(Instant::now()))
 }
 
@@ -273,7 +285,7 @@ fn terminal_size() -> Option<(u16, u16)> {
 
 /// Panics if `KVTOP_TEST_PANIC` is set, so that a test can check that the terminal is restored. Has
 /// no effect in release builds.
-fn panic_if_asked() {
+fn panic_if_requested() {
     if cfg!(debug_assertions) && std::env::var_os("KVTOP_TEST_PANIC").is_some() {
         panic!("panic requested by KVTOP_TEST_PANIC");
     }

@@ -1,9 +1,9 @@
 //! The `--once` mode: collects samples, then prints one frame as plain text, ANSI text or JSON.
 
 use crate::app::App;
-use crate::event::{Event, Feed};
+use crate::event::{Event, FeedEvent};
 use crate::feed;
-use crate::state::{Cluster, Lag, Level, Millis, Node, mode_word, worst_lags};
+use crate::state::{Cluster, Lag, Millis, Node, Severity, mode_name, worst_lags};
 use crate::view::{self, theme::Theme};
 use proto::format::hex;
 use proto::op::progress;
@@ -17,25 +17,25 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Timeout for the first sample.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Extra time to wait, after the sampling period, for the view's details and for the second sample
 /// that rates require.
-const RATES_MAX: Duration = Duration::from_secs(3);
+const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Collects samples for the duration `sampling`. Returns an error message if no node is reachable.
 pub async fn collect(
     mut app: App,
-    mut feed: feed::Handle,
+    mut feed: feed::FeedHandle,
     sampling: Duration,
     clock: impl Fn() -> Millis,
 ) -> Result<App, String> {
-    let mut until = Instant::now() + ANSWER_MAX;
+    let mut until = Instant::now() + FIRST_SAMPLE_TIMEOUT;
     let mut rates_until = until;
     loop {
         let event = match timeout_at(until, feed.events.recv()).await {
             Ok(Some(event)) => event,
-            Ok(None) | Err(_) if app.samples == 0 => return Err(why(&app)),
+            Ok(None) | Err(_) if app.samples == 0 => return Err(unreachable_message(&app)),
             Ok(None) => return Ok(app),
             Err(_) if !is_complete(&app) && Instant::now() < rates_until => {
                 until = rates_until;
@@ -44,14 +44,14 @@ pub async fn collect(
             Err(_) => return Ok(app),
         };
         let first = app.samples == 0;
-        let exhausted = matches!(event, Event::Feed(Feed::Exhausted));
+        let exhausted = matches!(event, Event::Feed(FeedEvent::Exhausted));
         app.update(event, clock());
         if exhausted && first {
-            return Err(why(&app));
+            return Err(unreachable_message(&app));
         }
         if first && app.samples > 0 {
             until = Instant::now() + sampling;
-            rates_until = until + RATES_MAX;
+            rates_until = until + EXTRA_WAIT_MAX;
         } else if until == rates_until && is_complete(&app) {
             return Ok(app);
         }
@@ -60,7 +60,7 @@ pub async fn collect(
 
 /// Renders the frame as plain text without trailing spaces.
 pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
-    let buf = frame(app, theme, size);
+    let buf = render_frame(app, theme, size);
     let mut text = String::new();
     for row in rows(&buf) {
         let line: String = row.iter().map(|cell| cell.symbol()).collect();
@@ -72,16 +72,16 @@ pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
 
 /// Renders the frame with ANSI colors and text attributes.
 pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
-    let buf = frame(app, theme, size);
+    let buf = render_frame(app, theme, size);
     let mut text = String::new();
     for row in rows(&buf) {
         let mut style = String::new();
         for cell in row {
-            let wanted = codes(cell.fg, cell.bg, cell.modifier);
-            if wanted != style {
+            let needed = sgr_parameters(cell.fg, cell.bg, cell.modifier);
+            if needed != style {
                 // Writing to a string cannot fail.
-                let _ = write!(text, "\x1b[0{wanted}m");
-                style = wanted;
+                let _ = write!(text, "\x1b[0{needed}m");
+                style = needed;
             }
             text.push_str(cell.symbol());
         }
@@ -98,16 +98,16 @@ pub fn json(app: &App) -> Value {
     };
     let view = &cluster.view;
     let verdict = view.verdict.clone().unwrap_or_default();
-    let (rates, counted) = cluster.totals();
+    let (rates, counted) = cluster.total_rates();
     let (from, to) = (cluster.received_at.saturating_sub(10_000), cluster.received_at);
     json!({
         "cluster": view.name,
         "id": hex(&view.id),
         "viewpoint": view.viewpoint,
         "observed_at_ms": view.observed_at_ms,
-        "stale": app.stale(),
+        "stale": app.is_stale(),
         "verdict": {
-            "level": view::word(cluster.level()),
+            "level": view::health_name(cluster.severity()),
             "headline": verdict.headline,
             "impact": verdict.impact,
             "next": verdict.next,
@@ -116,9 +116,9 @@ pub fn json(app: &App) -> Value {
             "depth": view.layout.as_ref().map(|layout| layout.depth),
             "id": view.layout.as_ref().map(|layout| hex(&layout.id)),
             "agreed": view.layout_agreed,
-            "up": cluster.up(),
+            "up": cluster.up_count(),
         },
-        "live_copies": copies(cluster),
+        "live_copies": live_replicas_json(cluster),
         "requests": {
             "nodes_counted": counted,
             "gets_per_s": rates.map(|rates| rates.gets),
@@ -129,25 +129,25 @@ pub fn json(app: &App) -> Value {
             "put_p50_us": cluster.history.put_latency(from, to, 0.5),
             "put_p99_us": cluster.history.put_latency(from, to, 0.99),
         },
-        "nodes": app.nodes().into_iter().map(|it| node(app, cluster, it)).collect::<Vec<_>>(),
+        "nodes": app.nodes().into_iter().map(|it| node_json(app, cluster, it)).collect::<Vec<_>>(),
         "lagging_partitions": cluster.partitions(app.now).map(|reply| {
             let lags = worst_lags(reply, view.observed_at_ms);
             lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count()
         }),
-        "keyspaces": view.keyspaces.iter().map(keyspace).collect::<Vec<_>>(),
-        "ops": view.ops.iter().map(summary).collect::<Vec<_>>(),
-        "moves": cluster.moves(app.now).map(|moves| {
-            moves.reply.ops.iter().map(op).collect::<Vec<_>>()
+        "keyspaces": view.keyspaces.iter().map(keyspace_json).collect::<Vec<_>>(),
+        "ops": view.ops.iter().map(op_summary_json).collect::<Vec<_>>(),
+        "moves": cluster.operations(app.now).map(|moves| {
+            moves.reply.ops.iter().map(op_json).collect::<Vec<_>>()
         }),
         "placement": cluster.ring().map(|ring| json!({
             "ring": ring.depth,
             "partitions": ring.partitions(),
             "copies": ring.n,
-            "zones_wanted": ring.zones_wanted,
-            "partitions_in_too_few_zones": ring.narrow,
+            "zones_wanted": ring.required_zones,
+            "partitions_in_too_few_zones": ring.under_spread,
         })),
-        "events": cluster.log.newest().map(|entry| json!({
-            "at_ms": entry.at_ms, "level": view::word(entry.level), "text": entry.text,
+        "events": cluster.log.newest_first().map(|entry| json!({
+            "at_ms": entry.at_ms, "level": view::health_name(entry.severity), "text": entry.text,
             "seen_by": entry.seen_by,
         })).collect::<Vec<_>>(),
     })
@@ -155,27 +155,30 @@ pub fn json(app: &App) -> Value {
 
 /// Returns whether rates are available and all details that the view needs have arrived.
 fn is_complete(app: &App) -> bool {
-    let wanted = app.wants();
+    let needed = app.required_details();
     app.cluster().is_some_and(|cluster| {
-        cluster.totals().0.is_some()
-            && !wanted.layout
-            && (!wanted.events || cluster.log.told().is_some())
-            && (!wanted.safety || cluster.knows_safety(app.now))
-            && wanted.keyspace.as_ref().is_none_or(|it| cluster.meanings(it, app.now).is_some())
-            && (!wanted.ops || cluster.moves(app.now).is_some())
-            && (!wanted.partitions || cluster.partitions(app.now).is_some())
-            && (!wanted.repair || cluster.repair(app.now).is_some())
+        cluster.total_rates().0.is_some()
+            && !needed.layout
+            && (!needed.events || cluster.log.coverage().is_some())
+            && (!needed.safety || cluster.has_safety(app.now))
+            && needed
+                .keyspace
+                .as_ref()
+                .is_none_or(|it| cluster.quorum_options(it, app.now).is_some())
+            && (!needed.ops || cluster.operations(app.now).is_some())
+            && (!needed.partitions || cluster.partitions(app.now).is_some())
+            && (!needed.repair || cluster.repair(app.now).is_some())
     })
 }
 
-fn why(app: &App) -> String {
+fn unreachable_message(app: &App) -> String {
     match &app.failure {
         Some((endpoint, why)) => format!("no node reachable: {endpoint} {why}"),
         None => "no node reachable".into(),
     }
 }
 
-fn frame(app: &App, theme: &Theme, (columns, rows): (u16, u16)) -> Buffer {
+fn render_frame(app: &App, theme: &Theme, (columns, rows): (u16, u16)) -> Buffer {
     let area = Rect::new(0, 0, columns, rows);
     let mut buf = Buffer::empty(area);
     view::render(app, theme, area, &mut buf);
@@ -187,7 +190,7 @@ fn rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
 }
 
 /// Returns the parameters of an SGR escape sequence, each preceded by `;`.
-fn codes(fg: Color, bg: Color, modifier: Modifier) -> String {
+fn sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
     let modifiers = [(Modifier::BOLD, ";1"), (Modifier::DIM, ";2"), (Modifier::REVERSED, ";7")];
     let mut codes: String = modifiers
         .into_iter()
@@ -210,21 +213,21 @@ fn codes(fg: Color, bg: Color, modifier: Modifier) -> String {
     codes
 }
 
-fn copies(cluster: &Cluster) -> Value {
-    let Some(copies) = cluster.copies() else {
+fn live_replicas_json(cluster: &Cluster) -> Value {
+    let Some(copies) = cluster.live_replicas() else {
         return Value::Null;
     };
     json!({ "wanted": copies.n, "partitions": copies.partitions(), "by_live_copies": copies.count })
 }
 
-fn keyspace(view: &KeyspaceView) -> Value {
+fn keyspace_json(view: &KeyspaceView) -> Value {
     let settings = view.keyspace.clone().unwrap_or_default();
     json!({
         "name": settings.name,
         "n": settings.n,
         "r": settings.r,
         "w": settings.w,
-        "mode": mode_word(settings.mode()),
+        "mode": mode_name(settings.mode()),
         "partitions": view.partitions,
         "gets_fail": view.gets_fail,
         "puts_fail": view.puts_fail,
@@ -233,7 +236,7 @@ fn keyspace(view: &KeyspaceView) -> Value {
 }
 
 /// Returns the JSON summary of a running operation, as included in every cluster sample.
-fn summary(op: &OpSummary) -> Value {
+fn op_summary_json(op: &OpSummary) -> Value {
     json!({
         "op": op.id,
         "line": op.line,
@@ -246,14 +249,14 @@ fn summary(op: &OpSummary) -> Value {
 }
 
 /// Returns the JSON details of an operation. Total bytes, rate and ETA are `null` while unknown.
-fn op(op: &Op) -> Value {
+fn op_json(op: &Op) -> Value {
     let known = |value: u64| (value > 0).then_some(value);
     json!({
         "op": op.id,
         "op_id": op.op_id,
         "by": op.by,
         "lines": op.lines,
-        "state": view::op_word(op.state()),
+        "state": view::op_state_name(op.state()),
         "at_ms": op.at_ms,
         "ended_at_ms": known(op.ended_at_ms),
         "progress": progress(op),
@@ -278,13 +281,13 @@ fn op(op: &Op) -> Value {
     })
 }
 
-fn node(app: &App, cluster: &Cluster, node: &Node) -> Value {
+fn node_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
     let now = cluster.view.observed_at_ms;
-    let lag = seen_lag(node);
-    let seen = &node.seen;
+    let lag = reported_lag(node);
+    let seen = &node.view;
     let load = node.load.as_ref();
     let stats = seen.stats.as_ref();
-    let safety = cluster.safety(&seen.name, app.shown_now());
+    let safety = cluster.safety(&seen.name, app.displayed_time());
     json!({
         "name": seen.name,
         "uid": hex(&seen.uid),
@@ -303,7 +306,7 @@ fn node(app: &App, cluster: &Cluster, node: &Node) -> Value {
             Membership::Member | Membership::Unspecified => "member",
         },
         "draining": seen.draining,
-        "level": view::word(node.level().max(Level::Ok)),
+        "level": view::health_name(node.severity().max(Severity::Ok)),
         "since_ms": seen.since_ms,
         "safe_to_stop": safety.filter(|safety| !safety.down).map(|safety| safety.safe),
         "partitions_below_quorum_if_stopped": safety.map(|safety| safety.partitions),
@@ -315,7 +318,7 @@ fn node(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "lag_known": lag.is_some_and(|lag| !lag.more && lag.unheard.is_empty()),
         "lag_keys": lag.map(|lag| lag.keys),
         "lag_bytes": lag.map(|lag| lag.bytes),
-        "lag_drain_per_s": cluster.lag_track(node).and_then(|track| track.drain()),
+        "lag_drain_per_s": cluster.lag_history(node).and_then(|track| track.drain_rate()),
         "checked_ms": node.checked_at().map(|at| now.saturating_sub(at)),
         "lost_data": stats.map(|stats| stats.lost_data),
         "rtt_us": (seen.latency_us > 0).then_some(seen.latency_us),
@@ -332,6 +335,6 @@ fn node(app: &App, cluster: &Cluster, node: &Node) -> Value {
     })
 }
 
-fn seen_lag(node: &Node) -> Option<&proto::v1::Lag> {
-    node.seen.lag.as_ref()
+fn reported_lag(node: &Node) -> Option<&proto::v1::Lag> {
+    node.view.lag.as_ref()
 }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const EVENTS_MAX: usize = 16;
 
 /// Size of the buffer for reading the command's output.
-const PART_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Longer output lines are truncated, because a value can be several megabytes.
 const LINE_BYTES_MAX: usize = 4 * 1024;
@@ -25,20 +25,20 @@ const LINE_BYTES_MAX: usize = 4 * 1024;
 const ENDPOINTS_MAX: usize = 8;
 
 /// Timeout for tab completion.
-const COMPLETION_MAX: Duration = Duration::from_secs(1);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs kvctl commands and reports their output as events.
 #[derive(Debug)]
-pub struct Runner {
+pub struct CommandRunner {
     pub events: mpsc::Receiver<Event>,
     sender: mpsc::Sender<Event>,
     /// Environment variables that point kvctl at the monitored cluster.
     variables: Vec<(&'static str, String)>,
-    given: Vec<String>,
+    configured_endpoints: Vec<String>,
     running: Option<JoinHandle<()>>,
 }
 
-impl Runner {
+impl CommandRunner {
     /// Creates a runner whose commands use the dashboard's connection options.
     pub fn new(options: &ConnectOptions) -> Self {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
@@ -52,18 +52,18 @@ impl Runner {
         ];
         let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let (variables, given) = (variables.collect(), options.endpoints.clone());
-        Self { events, sender, variables, given, running: None }
+        Self { events, sender, variables, configured_endpoints: given, running: None }
     }
 
     /// Runs kvctl with the arguments `words` under the run ID `number`. `discovered` lists the
     /// known node addresses.
-    pub fn run(&mut self, number: u64, words: Vec<String>, learned: Vec<String>) {
+    pub fn run(&mut self, number: u64, words: Vec<String>, discovered: Vec<String>) {
         self.stop();
-        let (command, sender) = (self.command(learned), self.sender.clone());
+        let (command, sender) = (self.command(discovered), self.sender.clone());
         self.running = Some(tokio::spawn(async move {
-            let how = follow(command, &words, number, &sender).await;
+            let exit_status = run_to_completion(command, &words, number, &sender).await;
             // Sending fails only if the input loop has exited.
-            let _ = sender.send(Event::Ended(number, how)).await;
+            let _ = sender.send(Event::CommandExited(number, exit_status)).await;
         }));
     }
 
@@ -76,7 +76,7 @@ impl Runner {
 
     /// Kills the running command and waits for its task to end, so that no command outlives the
     /// dashboard.
-    pub async fn end(mut self) {
+    pub async fn shutdown(mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
             let _ = running.await;
@@ -84,24 +84,25 @@ impl Runner {
     }
 
     /// Requests completions for the last of `words` through kvctl's shell completion interface.
-    pub fn complete(&self, words: Vec<String>, learned: Vec<String>) {
-        let (mut command, sender) = (self.command(learned), self.sender.clone());
+    pub fn complete(&self, words: Vec<String>, discovered: Vec<String>) {
+        let (mut command, sender) = (self.command(discovered), self.sender.clone());
         command.env("KVCTL_COMPLETE", "bash").env("_CLAP_IFS", "\n");
         command.env("_CLAP_COMPLETE_INDEX", words.len().to_string());
         command.args(["--", "kvctl"]).args(&words);
         tokio::spawn(async move {
-            if let Ok(Ok(told)) = timeout(COMPLETION_MAX, command.output()).await {
-                let told = String::from_utf8_lossy(&told.stdout);
-                let candidates = told.lines().filter(|line| !line.is_empty()).map(str::to_owned);
-                let completed = Event::Completed(words, candidates.collect());
+            if let Ok(Ok(output)) = timeout(COMPLETION_TIMEOUT, command.output()).await {
+                let output = String::from_utf8_lossy(&output.stdout);
+                let candidates = output.lines().filter(|line| !line.is_empty()).map(str::to_owned);
+                let completed = Event::Completions(words, candidates.collect());
                 let _ = sender.send(completed).await;
             }
         });
     }
 
-    fn command(&self, learned: Vec<String>) -> Command {
-        let mut command = Command::new(program());
-        let mut endpoints = if learned.is_empty() { self.given.clone() } else { learned };
+    fn command(&self, discovered: Vec<String>) -> Command {
+        let mut command = Command::new(kvctl_path());
+        let mut endpoints =
+            if discovered.is_empty() { self.configured_endpoints.clone() } else { discovered };
         endpoints.truncate(ENDPOINTS_MAX);
         command.env("KVCTL_ENDPOINTS", endpoints.join(","));
         command.env_remove("CLICOLOR_FORCE").envs(self.variables.iter().map(|(n, v)| (n, v)));
@@ -115,14 +116,14 @@ impl Runner {
 
 /// Returns the path of the kvctl in the same directory as kvtop, since the two are installed
 /// together. Falls back to searching `PATH`.
-fn program() -> PathBuf {
+fn kvctl_path() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join("kvctl")));
     beside.filter(|path| path.is_file()).unwrap_or_else(|| "kvctl".into())
 }
 
 /// Runs a command, forwards its output and returns a description of its exit status.
-async fn follow(
+async fn run_to_completion(
     mut command: Command,
     words: &[String],
     number: u64,
@@ -132,68 +133,75 @@ async fn follow(
         Ok(child) => child,
         Err(error) => {
             let program = command.as_std().get_program().display();
-            let why = format!("failed to run {program}: {error}; install it next to kvtop or in PATH");
-            let _ = sender.send(Event::Printed(number, vec![why])).await;
+            let why =
+                format!("failed to run {program}: {error}; install it next to kvtop or in PATH");
+            let _ = sender.send(Event::CommandOutput(number, vec![why])).await;
             return "not run".into();
         }
     };
     let (out, err) = (child.stdout.take(), child.stderr.take());
-    tokio::join!(print(out, number, sender), print(err, number, sender));
+    tokio::join!(forward_output(out, number, sender), forward_output(err, number, sender));
     match child.wait().await {
-        Ok(status) => in_words(status),
+        Ok(status) => describe_exit(status),
         Err(error) => error.to_string(),
     }
 }
 
-fn in_words(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     status.code().map_or_else(|| "terminated by a signal".into(), |code| format!("exit {code}"))
 }
 
-async fn print(from: Option<impl AsyncRead + Unpin>, number: u64, sender: &mpsc::Sender<Event>) {
+async fn forward_output(
+    from: Option<impl AsyncRead + Unpin>,
+    number: u64,
+    sender: &mpsc::Sender<Event>,
+) {
     let Some(mut from) = from else { return };
-    let (mut part, mut lines) = (vec![0; PART_BYTES], Lines::default());
+    let (mut part, mut lines) = (vec![0; READ_BUFFER_BYTES], LineSplitter::default());
     while let Ok(read @ 1..) = from.read(&mut part).await {
-        let whole = lines.take(&part[..read]);
-        if !whole.is_empty() && sender.send(Event::Printed(number, whole)).await.is_err() {
+        let complete = lines.push(&part[..read]);
+        if !complete.is_empty()
+            && sender.send(Event::CommandOutput(number, complete)).await.is_err()
+        {
             return;
         }
     }
-    if let Some(last) = lines.rest() {
-        let _ = sender.send(Event::Printed(number, vec![last])).await;
+    if let Some(last) = lines.finish() {
+        let _ = sender.send(Event::CommandOutput(number, vec![last])).await;
     }
 }
 
 /// Splits a byte stream into lines incrementally.
 #[derive(Debug, Default)]
-struct Lines {
-    begun: Vec<u8>,
+struct LineSplitter {
+    partial: Vec<u8>,
 }
 
-impl Lines {
-    fn take(&mut self, mut part: &[u8]) -> Vec<String> {
-        let mut whole = Vec::new();
+impl LineSplitter {
+    fn push(&mut self, mut part: &[u8]) -> Vec<String> {
+        let mut complete = Vec::new();
         while let Some(end) = part.iter().position(|byte| *byte == b'\n') {
-            self.add(&part[..end]);
-            whole.push(text(&std::mem::take(&mut self.begun)));
+            self.extend_partial(&part[..end]);
+            complete.push(escape_line(&std::mem::take(&mut self.partial)));
             part = &part[end + 1..];
         }
-        self.add(part);
-        whole
+        self.extend_partial(part);
+        complete
     }
 
-    fn add(&mut self, bytes: &[u8]) {
-        let room = LINE_BYTES_MAX.saturating_sub(self.begun.len());
-        self.begun.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    fn extend_partial(&mut self, bytes: &[u8]) {
+        let room = LINE_BYTES_MAX.saturating_sub(self.partial.len());
+        self.partial.extend_from_slice(&bytes[..bytes.len().min(room)]);
     }
 
-    fn rest(self) -> Option<String> {
-        (!self.begun.is_empty()).then(|| text(&self.begun))
+    fn finish(self) -> Option<String> {
+        (!self.partial.is_empty()).then(|| escape_line(&self.partial))
     }
 }
 
 /// Converts output bytes to text, escaping control characters so that they cannot affect the
 /// terminal.
-fn text(bytes: &[u8]) -> String {
+fn escape_line(bytes: &[u8]) -> String {
     let mut text = String::new();
     for c in String::from_utf8_lossy(bytes).chars() {
         match c {
@@ -210,11 +218,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_whole_however_they_are_read_and_long_ones_are_cut() {
-        let mut lines = Lines::default();
-        assert_eq!(lines.take("one\ntw\u{f6}".as_bytes()), ["one"]);
-        assert_eq!(lines.take(b"!\n\n\x1b[31m\tred\n"), ["tw\u{f6}!", "", "\\u{1b}[31m    red"]);
-        assert_eq!(lines.take(&[b'x'; 10_000]), [""; 0]);
-        assert_eq!(lines.rest().map(|last| last.len()), Some(LINE_BYTES_MAX));
+    fn lines_are_reassembled_and_long_lines_truncated() {
+        let mut lines = LineSplitter::default();
+        assert_eq!(lines.push("one\ntw\u{f6}".as_bytes()), ["one"]);
+        assert_eq!(lines.push(b"!\n\n\x1b[31m\tred\n"), ["tw\u{f6}!", "", "\\u{1b}[31m    red"]);
+        assert_eq!(lines.push(&[b'x'; 10_000]), [""; 0]);
+        assert_eq!(lines.finish().map(|last| last.len()), Some(LINE_BYTES_MAX));
     }
 }

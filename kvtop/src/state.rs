@@ -11,31 +11,34 @@ mod lag;
 mod log;
 mod moves;
 mod node_series;
-mod past;
 mod rates;
 mod ring;
+mod sample_history;
 mod sort;
-mod steps;
+mod timeline;
 mod what_if;
 
-pub use details::{Rounds, Wanted, live_elsewhere, thin_without, worst, worst_lags};
+pub use details::{
+    DetailQuery, RepairSummary, count_by_other_live_replicas, partitions_below_quorum_without,
+    worst_lags, worst_replica_lag,
+};
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
-pub use lag::{CHECKED, LAG, LAG_SPAN, Lag, LagTrack};
-pub use log::{Entry, Log, Told};
-pub use moves::{Moves, is_changing, is_moving, is_there};
-pub use node_series::{Measure, NodeSeries};
-pub use past::Past;
+pub use lag::{CHECKED_WARN_AGE, LAG_SPAN, LAG_THRESHOLDS, Lag, LagHistory};
+pub use log::{Log, LogCoverage, LogEntry};
+pub use moves::{Operations, is_changing, is_moving, is_transfer_complete};
+pub use node_series::{NodeMetric, NodeSeries};
 use proto::natural;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
-pub use sort::Sort;
-pub use steps::{HISTORY_SPAN, Slices, Window};
-pub use what_if::{Meanings, alternatives, mode_word};
+pub use sample_history::SampleHistory;
+pub use sort::SortColumn;
+pub use timeline::{HISTORY_SPAN, Slices, Window};
+pub use what_if::{QuorumOptions, alternatives, mode_name};
 
 use details::Details;
 use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeView};
-use rates::Track;
+use rates::CounterTracker;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Unix milliseconds.
@@ -50,23 +53,23 @@ pub const STATS_AGE_MAX: Millis = 5_000;
 /// Disk usage, in percent, at which a node gets a warning. It matches kvd's default warning
 /// threshold. Whether a node rejects writes is reported by the node itself and never inferred from
 /// disk usage.
-pub const DISK_PERCENT: u64 = 85;
+pub const DISK_WARN_PERCENT: u64 = 85;
 
 /// The warning and critical thresholds for a node's deviation from its fair share.
-pub const SHARE: (f64, f64) = (0.10, 0.25);
+pub const SHARE_THRESHOLDS: (f64, f64) = (0.10, 0.25);
 
 /// The severity of a condition, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum Severity {
     Ok,
     Unknown,
     Warn,
     Critical,
 }
 
-impl Level {
+impl Severity {
     /// Converts from the protobuf enum.
-    pub fn of(level: proto::v1::Level) -> Self {
+    pub fn from_proto(level: proto::v1::Level) -> Self {
         match level {
             proto::v1::Level::Unspecified => Self::Unknown,
             proto::v1::Level::Ok => Self::Ok,
@@ -75,7 +78,7 @@ impl Level {
         }
     }
 
-    fn above(value: f64, (warn, critical): (f64, f64)) -> Self {
+    fn from_thresholds(value: f64, (warn, critical): (f64, f64)) -> Self {
         if value >= critical {
             Self::Critical
         } else if value >= warn {
@@ -99,9 +102,9 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub history: History,
     pub log: Log,
-    tracks: BTreeMap<Uid, Track>,
-    lags: BTreeMap<Uid, LagTrack>,
-    courses: BTreeMap<Uid, NodeSeries>,
+    counters: BTreeMap<Uid, CounterTracker>,
+    lags: BTreeMap<Uid, LagHistory>,
+    node_series: BTreeMap<Uid, NodeSeries>,
     details: Details,
 }
 
@@ -109,13 +112,13 @@ pub struct Cluster {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub uid: Uid,
-    pub seen: NodeView,
+    pub view: NodeView,
     /// The node's request rates and latencies. `None` until two consecutive fresh reports arrive.
     pub load: Option<Load>,
     /// Whether the node's layout differs from that of the connected node.
     pub ring_differs: bool,
     /// Whether this is the connected node.
-    pub viewpoint: bool,
+    pub is_connected: bool,
 }
 
 impl Cluster {
@@ -127,49 +130,49 @@ impl Cluster {
             nodes: Vec::new(),
             history: History::default(),
             log: Log::default(),
-            tracks: BTreeMap::new(),
+            counters: BTreeMap::new(),
             lags: BTreeMap::new(),
-            courses: BTreeMap::new(),
+            node_series: BTreeMap::new(),
             details: Details::default(),
         };
         cluster.view.id.clone_from(&view.id);
-        cluster.sample(view, now, 0);
+        cluster.apply_sample(view, now, 0);
         cluster
     }
 
     /// Updates the state with the next sample.
-    pub fn sample(&mut self, mut view: ClusterView, now: Millis, interval: Millis) {
+    pub fn apply_sample(&mut self, mut view: ClusterView, now: Millis, interval: Millis) {
         if view.id != self.view.id {
             *self = Self::new(view, now);
             return;
         }
         let gap_max = STATS_AGE_MAX + 3 * interval;
-        self.log.take(&view, &self.view.viewpoint);
+        self.log.add_sample(&view, &self.view.viewpoint);
         let before = self.received_at;
         let mut point = Point::new(before, now);
         let seen = std::mem::take(&mut view.nodes);
         let members: BTreeSet<Uid> = seen.iter().map(uid_of).collect();
-        self.tracks.retain(|uid, _| members.contains(uid));
+        self.counters.retain(|uid, _| members.contains(uid));
         self.lags.retain(|uid, _| members.contains(uid));
-        self.courses.retain(|uid, _| members.contains(uid));
+        self.node_series.retain(|uid, _| members.contains(uid));
         for seen in &seen {
             let track = self.lags.entry(uid_of(seen)).or_default();
-            track.take(seen.lag.as_ref(), view.observed_at_ms);
+            track.record(seen.lag.as_ref(), view.observed_at_ms);
         }
         self.nodes = seen
             .into_iter()
             .map(|seen| {
-                let load = self.follow(&seen, view.observed_at_ms, gap_max, &mut point);
+                let load = self.update_load(&seen, view.observed_at_ms, gap_max, &mut point);
                 Node::new(seen, load, &view)
             })
             .collect();
-        proto::sort::by(&mut self.nodes, |a, b| natural::order(&a.seen.name, &b.seen.name));
-        point.measure(gauges(&self.nodes, &view));
+        proto::sort::by(&mut self.nodes, |a, b| natural::order(&a.view.name, &b.view.name));
+        point.set_gauges(compute_gauges(&self.nodes, &view));
         if now.saturating_sub(before) <= gap_max {
             self.history.push(point);
             for node in &self.nodes {
-                let series = self.courses.entry(node.uid.clone()).or_default();
-                series.take(node, (before, now), view.observed_at_ms);
+                let series = self.node_series.entry(node.uid.clone()).or_default();
+                series.record(node, (before, now), view.observed_at_ms);
             }
         }
         self.view = view;
@@ -177,32 +180,35 @@ impl Cluster {
     }
 
     /// Estimates the current time on the connected node's clock, in Unix milliseconds.
-    pub fn viewpoint_now(&self, now: Millis) -> Millis {
+    pub fn connected_node_time(&self, now: Millis) -> Millis {
         self.view.observed_at_ms.saturating_add(now.saturating_sub(self.received_at))
     }
 
     /// Returns the recent lag history of a node.
-    pub fn lag_track(&self, node: &Node) -> Option<&LagTrack> {
+    pub fn lag_history(&self, node: &Node) -> Option<&LagHistory> {
         self.lags.get(&node.uid)
     }
 
     /// Returns the recent metrics of a node.
     pub fn series(&self, node: &Node) -> Option<&NodeSeries> {
-        self.courses.get(&node.uid)
+        self.node_series.get(&node.uid)
     }
 
     /// Returns the severity of the cluster's health summary.
-    pub fn level(&self) -> Level {
-        self.view.verdict.as_ref().map_or(Level::Unknown, |verdict| Level::of(verdict.level()))
+    pub fn severity(&self) -> Severity {
+        self.view
+            .verdict
+            .as_ref()
+            .map_or(Severity::Unknown, |verdict| Severity::from_proto(verdict.level()))
     }
 
     /// Returns the number of nodes that are up.
-    pub fn up(&self) -> usize {
+    pub fn up_count(&self) -> usize {
         self.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
     }
 
     /// Returns the sum of the request rates of all reporting nodes, and the number of those nodes.
-    pub fn totals(&self) -> (Option<Rates>, usize) {
+    pub fn total_rates(&self) -> (Option<Rates>, usize) {
         let known: Vec<Rates> =
             self.nodes.iter().filter_map(|n| n.load.as_ref()).map(|l| l.rates).collect();
         let sum = known.iter().copied().reduce(|a, b| a + b);
@@ -216,17 +222,17 @@ impl Cluster {
     }
 
     /// Returns the current cluster-wide gauges.
-    pub fn measured(&self) -> Gauges {
-        gauges(&self.nodes, &self.view)
+    pub fn current_gauges(&self) -> Gauges {
+        compute_gauges(&self.nodes, &self.view)
     }
 
     /// Returns the partitions of the keyspace "default" counted by number of live replicas, or
     /// `None` if there are none yet.
-    pub fn copies(&self) -> Option<Copies> {
-        Copies::of(&self.view)
+    pub fn live_replicas(&self) -> Option<LiveReplicas> {
+        LiveReplicas::from_view(&self.view)
     }
 
-    fn follow(
+    fn update_load(
         &mut self,
         seen: &NodeView,
         observed_at: Millis,
@@ -236,14 +242,14 @@ impl Cluster {
         let fresh = seen.state() == NodeState::Up
             && observed_at.saturating_sub(seen.stats_at_ms) <= STATS_AGE_MAX;
         let stats = seen.stats.as_ref().filter(|_| fresh)?;
-        let Some(track) = self.tracks.get_mut(&uid_of(seen)) else {
-            self.tracks.insert(uid_of(seen), Track::new(stats, seen.stats_at_ms));
+        let Some(track) = self.counters.get_mut(&uid_of(seen)) else {
+            self.counters.insert(uid_of(seen), CounterTracker::new(stats, seen.stats_at_ms));
             return None;
         };
-        let news = track.report(stats, seen.stats_at_ms, gap_max);
+        let is_new_report = track.update(stats, seen.stats_at_ms, gap_max);
         let load = track.load.clone();
         if let Some(load) = &load {
-            point.add(load, news);
+            point.add(load, is_new_report);
         }
         load
     }
@@ -259,92 +265,94 @@ impl Node {
             uid: uid_of(&seen),
             load,
             ring_differs,
-            viewpoint: seen.name == view.viewpoint,
-            seen,
+            is_connected: seen.name == view.viewpoint,
+            view: seen,
         }
     }
 
     pub fn state(&self) -> NodeState {
-        self.seen.state()
+        self.view.state()
     }
 
     pub fn membership(&self) -> Membership {
-        self.seen.membership()
+        self.view.membership()
     }
 
     /// Returns whether the node is joining or leaving.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_joining_or_leaving(&self) -> bool {
         matches!(self.membership(), Membership::Joining | Membership::Leaving)
     }
 
     /// Returns the severity of the node's worst known condition.
-    pub fn level(&self) -> Level {
+    pub fn severity(&self) -> Severity {
         let state = match self.state() {
-            NodeState::Up if self.lost_data() || self.is_full() => Level::Warn,
-            NodeState::Up => Level::Ok,
-            NodeState::Down => Level::Critical,
-            NodeState::Suspect => Level::Warn,
-            NodeState::Unknown | NodeState::Unspecified => Level::Unknown,
+            NodeState::Up if self.has_lost_data() || self.is_disk_full() => Severity::Warn,
+            NodeState::Up => Severity::Ok,
+            NodeState::Down => Severity::Critical,
+            NodeState::Suspect => Severity::Warn,
+            NodeState::Unknown | NodeState::Unspecified => Severity::Unknown,
         };
-        let ring = if self.ring_differs { Level::Warn } else { Level::Ok };
-        let records = match &self.seen.stats {
-            Some(stats) if stats.bad_records > 0 => Level::Warn,
-            _ => Level::Ok,
+        let ring = if self.ring_differs { Severity::Warn } else { Severity::Ok };
+        let records = match &self.view.stats {
+            Some(stats) if stats.bad_records > 0 => Severity::Warn,
+            _ => Severity::Ok,
         };
-        state.max(ring).max(records).max(self.share_level()).max(self.disk_level())
+        state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
     }
 
     /// Returns the relative deviation from the node's fair share, where -0.12 means 12% below it.
     /// Returns `None` if the node has no fair share.
     pub fn deviation(&self) -> Option<f64> {
-        let fair = self.seen.fair_ratio;
-        (fair > 0.0 && fair.is_finite()).then(|| self.seen.share_ratio / fair - 1.0)
+        let fair = self.view.fair_ratio;
+        (fair > 0.0 && fair.is_finite()).then(|| self.view.share_ratio / fair - 1.0)
     }
 
     /// Returns the sort key for the ring view. Nodes that are not up rank highest, then joining or
     /// leaving nodes, then nodes by deviation from their fair share.
-    pub fn unfairness(&self) -> (u8, Millis) {
+    pub fn imbalance_rank(&self) -> (u8, Millis) {
         let rank = match self.state() {
-            NodeState::Up => u8::from(self.is_passing()),
+            NodeState::Up => u8::from(self.is_joining_or_leaving()),
             _ => 2,
         };
         let percent = (self.deviation().unwrap_or(0.0).abs() * 100.0).round();
         (rank, percent as Millis)
     }
 
-    pub fn share_level(&self) -> Level {
+    pub fn share_severity(&self) -> Severity {
         // Round as the display does, so that a node shown at 10% is flagged and one at 9% is not.
         let shown = |deviation: f64| (deviation.abs() * 100.0).round() / 100.0;
-        self.deviation().map_or(Level::Ok, |deviation| Level::above(shown(deviation), SHARE))
+        self.deviation().map_or(Severity::Ok, |deviation| {
+            Severity::from_thresholds(shown(deviation), SHARE_THRESHOLDS)
+        })
     }
 
     /// Returns the fraction of the disk in use, as last reported.
     pub fn disk_used(&self) -> Option<f64> {
-        let stats = self.seen.stats.as_ref()?;
+        let stats = self.view.stats.as_ref()?;
         let total = stats.disk_total_bytes;
         (total > 0).then(|| total.saturating_sub(stats.disk_free_bytes) as f64 / total as f64)
     }
 
     /// Returns the disk usage in percent, computed as `df` does.
     pub fn disk_percent(&self) -> Option<u64> {
-        let stats = self.seen.stats.as_ref()?;
+        let stats = self.view.stats.as_ref()?;
         proto::disk_used_percent(stats.disk_total_bytes, stats.disk_free_bytes)
     }
 
-    pub fn disk_level(&self) -> Level {
-        let fills_up = self.disk_percent().is_some_and(|used| used >= DISK_PERCENT);
-        if fills_up || self.is_full() { Level::Warn } else { Level::Ok }
+    pub fn disk_severity(&self) -> Severity {
+        let fills_up = self.disk_percent().is_some_and(|used| used >= DISK_WARN_PERCENT);
+        if fills_up || self.is_disk_full() { Severity::Warn } else { Severity::Ok }
     }
 
     /// Returns whether the node last reported that its disk is full and it rejects writes.
-    pub fn is_full(&self) -> bool {
-        self.seen.stats.as_ref().is_some_and(|stats| stats.disk_full)
+    pub fn is_disk_full(&self) -> bool {
+        self.view.stats.as_ref().is_some_and(|stats| stats.disk_full)
     }
 }
 
 /// The partitions of the keyspace "default", counted by number of live replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copies {
+pub struct LiveReplicas {
     /// The replication factor.
     pub n: usize,
     /// The minimum number of live replicas at which no requests fail.
@@ -353,8 +361,8 @@ pub struct Copies {
     pub count: Vec<usize>,
 }
 
-impl Copies {
-    fn of(view: &ClusterView) -> Option<Self> {
+impl LiveReplicas {
+    fn from_view(view: &ClusterView) -> Option<Self> {
         let most = view.live_copies.iter().copied().max()?;
         let settings = default_keyspace(view).and_then(|view| view.keyspace.as_ref());
         let n = settings.map_or(usize::from(most), |keyspace| keyspace.n as usize).clamp(1, 255);
@@ -374,30 +382,30 @@ impl Copies {
     }
 
     /// Returns the severity of a partition that has `live` live replicas.
-    pub fn level(&self, live: usize) -> Level {
+    pub fn severity(&self, live: usize) -> Severity {
         if live >= self.n {
-            Level::Ok
+            Severity::Ok
         } else if live >= self.quorum.max(1) {
-            Level::Warn
+            Severity::Warn
         } else {
-            Level::Critical
+            Severity::Critical
         }
     }
 }
 
 /// Computes the cluster-wide gauges.
-fn gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
+fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
     let lags = nodes.iter().filter_map(|node| node.lag().age(view.observed_at_ms));
     let kept = nodes.iter().filter(|node| node.state() == NodeState::Up);
-    let kept = kept.filter_map(|node| node.seen.stats.as_ref()).map(|stats| {
+    let kept = kept.filter_map(|node| node.view.stats.as_ref()).map(|stats| {
         stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add) as f64
     });
     let moved = view.ops.iter().filter_map(proto::op::summary_progress);
     Gauges {
         lag: lags.max().map(|age| age as f64),
-        kept: kept.reduce(|a, b| a + b),
+        hints: kept.reduce(|a, b| a + b),
         disk: nodes.iter().filter_map(Node::disk_used).reduce(f64::max).map(|used| used * 100.0),
-        moved: moved.reduce(f64::min).map(|ratio| ratio * 100.0),
+        transfer_progress: moved.reduce(f64::min).map(|ratio| ratio * 100.0),
     }
 }
 
@@ -418,7 +426,7 @@ mod tests {
     use proto::v1::{Keyspace, NodeStats};
 
     #[test]
-    fn few_copies_are_critical_unless_fallbacks_serve() {
+    fn too_few_replicas_are_critical_unless_fallbacks_serve() {
         let level = |by_fallbacks, live| {
             let keyspace =
                 Keyspace { name: "default".into(), n: 3, r: 2, w: 2, ..Default::default() };
@@ -426,14 +434,14 @@ mod tests {
                 KeyspaceView { keyspace: Some(keyspace), by_fallbacks, ..Default::default() };
             let live_copies = vec![3, live].into();
             let view = ClusterView { keyspaces: vec![seen], live_copies, ..Default::default() };
-            Copies::of(&view).unwrap().level(live.into())
+            LiveReplicas::from_view(&view).unwrap().severity(live.into())
         };
-        assert_eq!([1, 0].map(|live| level(0, live)), [Level::Critical; 2]);
-        assert_eq!([1, 0].map(|live| level(1, live)), [Level::Warn, Level::Critical]);
+        assert_eq!([1, 0].map(|live| level(0, live)), [Severity::Critical; 2]);
+        assert_eq!([1, 0].map(|live| level(1, live)), [Severity::Warn, Severity::Critical]);
     }
 
     #[test]
-    fn a_disk_is_as_full_as_df_says_and_marked_as_it_is_shown() {
+    fn disk_usage_matches_df_and_warns_at_displayed_threshold() {
         let of = |disk_free_bytes, disk_full| {
             let stats = NodeStats {
                 disk_total_bytes: 1000,
@@ -444,11 +452,19 @@ mod tests {
             let state = NodeState::Up.into();
             let seen = NodeView { stats: Some(stats), state, ..Default::default() };
             let node = Node::new(seen, None, &ClusterView::default());
-            (node.disk_percent(), node.disk_level(), node.level())
+            (node.disk_percent(), node.disk_severity(), node.severity())
         };
-        assert_eq!(of(160, false), (Some(84), Level::Ok, Level::Ok));
-        assert_eq!(of(159, false), (Some(85), Level::Warn, Level::Warn));
-        assert_eq!(of(500, true), (Some(50), Level::Warn, Level::Warn), "the node rejects writes");
-        assert_eq!(of(10, false), (Some(99), Level::Warn, Level::Warn), "the node is configured to keep accepting writes");
+        assert_eq!(of(160, false), (Some(84), Severity::Ok, Severity::Ok));
+        assert_eq!(of(159, false), (Some(85), Severity::Warn, Severity::Warn));
+        assert_eq!(
+            of(500, true),
+            (Some(50), Severity::Warn, Severity::Warn),
+            "the node rejects writes"
+        );
+        assert_eq!(
+            of(10, false),
+            (Some(99), Severity::Warn, Severity::Warn),
+            "the node is configured to keep accepting writes"
+        );
     }
 }

@@ -70,7 +70,7 @@ impl Client {
             let endpoint = endpoint.clone();
             async move {
                 let connected = async {
-                    let channel = dial.channel(&endpoint, timeout, tuned).await?;
+                    let channel = dial.channel(&endpoint, timeout, with_keepalive).await?;
                     let client = Self { channel, endpoint };
                     accept(client.clone()).await.map(|()| client)
                 };
@@ -139,7 +139,7 @@ impl Client {
     }
 }
 
-fn tuned(endpoint: Endpoint) -> Endpoint {
+fn with_keepalive(endpoint: Endpoint) -> Endpoint {
     // Without a keepalive a half-open connection would hang until the request's deadline.
     endpoint
         .http2_keep_alive_interval(Duration::from_secs(10))
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn endpoints_that_fail_at_once_cost_nothing_and_a_silent_one_little() {
+    async fn failing_and_silent_endpoints_add_little_delay() {
         let (silent, good) = (listen(false).await, listen(true).await);
         let refusing = tokio::net::TcpSocket::new_v4().unwrap();
         refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_not_accepted_is_passed_by_and_named() {
+    async fn rejected_endpoint_is_skipped_and_reported() {
         let (wrong, right) = (listen(true).await, listen(true).await);
         let refuse = |refused: &str| {
             let refused = refused.to_owned();

@@ -22,7 +22,7 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Size of the buffer for inspecting the server's greeting. Any further bytes are passed through
 /// uninspected.
-const FIRST_WORD_BYTES: usize = 512;
+const GREETING_BYTES: usize = 512;
 
 const FRAME_HEADER_BYTES: usize = 9;
 const FRAME_SETTINGS: u8 = 4;
@@ -115,16 +115,18 @@ impl Dial {
         address: &str,
         timeout: Duration,
     ) -> Result<Box<dyn Stream>, DialError> {
-        within(timeout, self.secured(address)).await
+        with_timeout(timeout, self.open_stream(address)).await
     }
 
     async fn connect(&self, address: &str, timeout: Duration) -> Result<Connection, DialError> {
-        let greeted = async { first_word(self.secured(address).await?, self.tls.is_some()).await };
-        within(timeout, greeted).await
+        let greeted = async {
+            exchange_greetings(self.open_stream(address).await?, self.tls.is_some()).await
+        };
+        with_timeout(timeout, greeted).await
     }
 
-    async fn secured(&self, address: &str) -> Result<Box<dyn Stream>, DialError> {
-        let tcp = self.tcp(address).await.map_err(|error| root_cause(&error))?;
+    async fn open_stream(&self, address: &str) -> Result<Box<dyn Stream>, DialError> {
+        let tcp = self.connect_tcp(address).await.map_err(|error| root_cause(&error))?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
         let connector = TlsConnector::from(tls.config());
         let name = match tls.name() {
@@ -137,10 +139,10 @@ impl Dial {
         }
     }
 
-    async fn tcp(&self, address: &str) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self, address: &str) -> io::Result<TcpStream> {
         let mut failed = None;
         for to in lookup_host(address).await? {
-            match self.tcp_to(to).await {
+            match self.connect_tcp_to(to).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => failed = Some(error),
             }
@@ -148,7 +150,7 @@ impl Dial {
         Err(failed.unwrap_or_else(|| io::Error::other("did not resolve to any address")))
     }
 
-    async fn tcp_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
+    async fn connect_tcp_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         if let Some(from) = self.from.filter(|from| from.is_ipv4() == to.is_ipv4()) {
             socket.bind(SocketAddr::new(from, 0))?;
@@ -160,7 +162,7 @@ impl Dial {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     timeout: Duration,
     connecting: impl Future<Output = Result<T, DialError>>,
 ) -> Result<T, DialError> {
@@ -180,80 +182,84 @@ fn server_name(address: &str) -> Result<ServerName<'static>, DialError> {
 }
 
 /// Sends the HTTP/2 preface, then reads and validates the server's greeting.
-async fn first_word(mut stream: Box<dyn Stream>, secured: bool) -> Result<Connection, DialError> {
-    let mut word = Vec::with_capacity(FIRST_WORD_BYTES);
+async fn exchange_greetings(
+    mut stream: Box<dyn Stream>,
+    secured: bool,
+) -> Result<Connection, DialError> {
+    let mut greeting = Vec::with_capacity(GREETING_BYTES);
     // An HTTP/2 server sends its greeting unprompted, but a TLS-only server responds only after it
     // has received plaintext.
-    let asked = async {
+    let exchange = async {
         stream.write_all(PREFACE).await?;
         stream.flush().await?;
         // The greeting may arrive in several reads.
-        while !is_whole(&word) && stream.read_buf(&mut word).await? > 0 {}
+        while !is_greeting_complete(&greeting) && stream.read_buf(&mut greeting).await? > 0 {}
         Ok::<_, io::Error>(())
     };
     // In TLS 1.3, a rejected client certificate surfaces here. A server that closes without reading
     // our preface resets the connection, so prefer any bytes received before the error.
-    if let Err(error) = asked.await
-        && word.is_empty()
+    if let Err(error) = exchange.await
+        && greeting.is_empty()
     {
         return Err(DialError { why: words(&error), is_tls: is_of_tls(&error) });
     }
-    match word.get(3) {
+    match greeting.get(3) {
         Some(&FRAME_SETTINGS) => {
             // A server that rejects the connection immediately sends SETTINGS and GOAWAY together.
-            let next = word.get(FRAME_HEADER_BYTES + length(&word)..).unwrap_or_default();
+            let next =
+                greeting.get(FRAME_HEADER_BYTES + payload_length(&greeting)..).unwrap_or_default();
             if next.get(3) == Some(&FRAME_GOAWAY) {
-                return Err(farewell(next));
+                return Err(goaway_error(next));
             }
         }
-        Some(&FRAME_GOAWAY) => return Err(farewell(&word)),
-        _ if word.is_empty() && secured => {
+        Some(&FRAME_GOAWAY) => return Err(goaway_error(&greeting)),
+        _ if greeting.is_empty() && secured => {
             let why = "closed the connection: it may be at its connection limit or shutting down";
             return Err(why.to_owned().into());
         }
-        _ if word.is_empty() => return Err("closed the connection".to_owned().into()),
-        _ if word[0] == TLS_ALERT => {
+        _ if greeting.is_empty() => return Err("closed the connection".to_owned().into()),
+        _ if greeting[0] == TLS_ALERT => {
             return Err(DialError::tls("requires TLS: specify the CA that signed its certificate"));
         }
         _ => return Err("is not a kvd node: it does not use HTTP/2".to_owned().into()),
     }
-    Ok(Connection { stream, heard: word.into(), said: 0 })
+    Ok(Connection { stream, unread_greeting: greeting.into(), preface_bytes_skipped: 0 })
 }
 
 /// Returns whether enough of the greeting has arrived to classify it. A SETTINGS or GOAWAY frame
 /// must be complete.
-fn is_whole(word: &[u8]) -> bool {
-    match word {
+fn is_greeting_complete(greeting: &[u8]) -> bool {
+    match greeting {
         [TLS_ALERT, ..] => true,
         [_, _, _, FRAME_SETTINGS | FRAME_GOAWAY, ..] => {
-            word.len() >= FRAME_HEADER_BYTES + length(word).min(FIRST_WORD_BYTES / 2)
+            greeting.len() >= FRAME_HEADER_BYTES + payload_length(greeting).min(GREETING_BYTES / 2)
         }
-        _ => word.len() > 3,
+        _ => greeting.len() > 3,
     }
 }
 
 /// Returns the payload length of the HTTP/2 frame at the start of `frame`.
-fn length(frame: &[u8]) -> usize {
+fn payload_length(frame: &[u8]) -> usize {
     frame.iter().take(3).fold(0, |length, byte| length << 8 | usize::from(*byte))
 }
 
 /// Encodes the frames with which a server rejects a plaintext client: an empty SETTINGS frame, and
 /// a GOAWAY frame with `words` as its debug data.
 pub fn sending_away(words: &str) -> Vec<u8> {
-    let words = &words.as_bytes()[..words.len().min(FIRST_WORD_BYTES / 2)];
+    let words = &words.as_bytes()[..words.len().min(GREETING_BYTES / 2)];
     let length = (8 + words.len()) as u16;
-    let mut said = vec![0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
-    said.extend([0]);
-    said.extend(length.to_be_bytes());
-    said.extend([FRAME_GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, INADEQUATE_SECURITY]);
-    said.extend(words);
-    said
+    let mut frames = vec![0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
+    frames.extend([0]);
+    frames.extend(length.to_be_bytes());
+    frames.extend([FRAME_GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, INADEQUATE_SECURITY]);
+    frames.extend(words);
+    frames
 }
 
 /// Converts a GOAWAY frame to an error, using its debug data as the message.
-fn farewell(goaway: &[u8]) -> DialError {
+fn goaway_error(goaway: &[u8]) -> DialError {
     // The debug data follows the header, the last stream ID and the error code.
-    let end = goaway.len().min(FRAME_HEADER_BYTES + length(goaway));
+    let end = goaway.len().min(FRAME_HEADER_BYTES + payload_length(goaway));
     let words = goaway.get(FRAME_HEADER_BYTES + 8..end);
     let words = String::from_utf8_lossy(words.unwrap_or_default());
     let why = if words.is_empty() { "closed the connection".into() } else { words.into_owned() };
@@ -270,8 +276,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// again.
 struct Connection {
     stream: Box<dyn Stream>,
-    heard: Bytes,
-    said: usize,
+    unread_greeting: Bytes,
+    preface_bytes_skipped: usize,
 }
 
 impl AsyncRead for Connection {
@@ -281,11 +287,11 @@ impl AsyncRead for Connection {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.heard.is_empty() {
+        if this.unread_greeting.is_empty() {
             return Pin::new(&mut this.stream).poll_read(context, into);
         }
-        let again = this.heard.len().min(into.remaining());
-        into.put_slice(&this.heard.split_to(again));
+        let again = this.unread_greeting.len().min(into.remaining());
+        into.put_slice(&this.unread_greeting.split_to(again));
         Poll::Ready(Ok(()))
     }
 }
@@ -297,9 +303,9 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let again = bytes.len().min(PREFACE.len() - this.said);
+        let again = bytes.len().min(PREFACE.len() - this.preface_bytes_skipped);
         if again > 0 {
-            this.said += again;
+            this.preface_bytes_skipped += again;
             return Poll::Ready(Ok(again));
         }
         Pin::new(&mut this.stream).poll_write(context, bytes)
@@ -310,7 +316,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.said < PREFACE.len() {
+        if self.preface_bytes_skipped < PREFACE.len() {
             let first = slices.iter().find(|slice| !slice.is_empty());
             return self.poll_write(context, first.map_or(&[], |slice| slice));
         }
@@ -339,7 +345,7 @@ mod tests {
     const SETTINGS: &[u8] = &[0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
 
     /// Connects to a test server that responds with the given bytes.
-    async fn connect_where(said: &'static [u8]) -> Result<Connection, DialError> {
+    async fn connect_to_server_sending(frames: &'static [u8]) -> Result<Connection, DialError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let serve = async {
@@ -347,7 +353,7 @@ mod tests {
             let mut preface = vec![0; PREFACE.len()];
             stream.read_exact(&mut preface).await.unwrap();
             // Send the greeting in two parts, the first too short to classify.
-            let (first, rest) = said.split_at(said.len().min(2));
+            let (first, rest) = frames.split_at(frames.len().min(2));
             stream.set_nodelay(true).unwrap();
             stream.write_all(first).await.unwrap();
             tokio::task::yield_now().await;
@@ -359,9 +365,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_port_where_http2_is_spoken_is_connected_to() {
-        assert!(connect_where(SETTINGS).await.is_ok());
-        let why = async |said| connect_where(said).await.err().unwrap().why;
+    async fn connecting_requires_an_http2_server() {
+        assert!(connect_to_server_sending(SETTINGS).await.is_ok());
+        let why = async |frames| connect_to_server_sending(frames).await.err().unwrap().why;
         assert!(why(b"HTTP/1.1 400 Bad Request\r\n").await.contains("not a kvd node"));
         assert!(why(b"\x15\x03\x01\0\x02\x02\x46").await.contains("requires TLS"));
         assert!(why(b"").await.contains("closed the connection"));
@@ -371,25 +377,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_preface_is_said_once_however_it_is_said_again() {
+    async fn preface_is_not_sent_twice() {
         let (near, mut far) = tokio::io::duplex(64);
-        let heard = Bytes::from_static(b"heard");
-        let mut connection = Connection { stream: Box::new(near), heard, said: 0 };
+        let received = Bytes::from_static(b"heard");
+        let mut connection = Connection {
+            stream: Box::new(near),
+            unread_greeting: received,
+            preface_bytes_skipped: 0,
+        };
         for part in PREFACE.chunks(7) {
             connection.write_all(part).await.unwrap();
         }
         connection.write_all(b"and on").await.unwrap();
-        let mut heard = [0; 6];
-        far.read_exact(&mut heard).await.unwrap();
-        assert_eq!(&heard, b"and on");
+        let mut received = [0; 6];
+        far.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"and on");
         far.write_all(b" it all").await.unwrap();
-        let mut heard = [0; 12];
-        connection.read_exact(&mut heard).await.unwrap();
-        assert_eq!(&heard, b"heard it all");
+        let mut received = [0; 12];
+        connection.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"heard it all");
     }
 
     #[test]
-    fn a_certificate_is_asked_for_the_host_alone() {
+    fn server_name_excludes_the_port() {
         let name = |address| server_name(address).map(|name| name.to_str().into_owned());
         assert_eq!(name("db1.example.net:7400").unwrap(), "db1.example.net");
         assert_eq!(name("127.0.0.1:7400").unwrap(), "127.0.0.1");

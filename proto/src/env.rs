@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_that_is_empty_is_absent() {
+    fn empty_variable_is_treated_as_unset() {
         let env = filled(|name| match name {
             "SET" => Some("value".to_owned()),
             "EMPTY" => Some(String::new()),

@@ -97,8 +97,8 @@ fn shorten(text: &mut String, bytes_max: usize) {
 }
 
 fn header_bytes(status: &Status) -> usize {
-    let answer = status.clone().into_http::<()>();
-    let headers = answer.headers().iter();
+    let response = status.clone().into_http::<()>();
+    let headers = response.headers().iter();
     let bytes = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
     bytes.sum::<usize>() + OTHER_HEADERS_BYTES
 }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detail_survives_the_trip_through_a_status() {
+    fn detail_round_trips_through_a_status() {
         let sent = ErrorDetail {
             code: ErrorCode::QuorumUnmet as i32,
             what: "put k needed W=2, got 1".into(),
@@ -244,7 +244,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_client_can_take_the_headers_of_an_error_and_they_say_what_matters(
+        fn truncated_error_fits_header_limit_and_keeps_essential_fields(
             texts in prop::collection::vec(text(), 4),
             replicas in prop::collection::vec((text(), text(), text()), 0..30),
             context in 0_usize..70_000,
@@ -267,13 +267,13 @@ mod tests {
             };
             let status = status(&sent);
             prop_assert!(header_bytes(&status) <= HEADERS_BYTES_MAX, "{}", header_bytes(&status));
-            let told = detail(&status).unwrap();
+            let received = detail(&status).unwrap();
             prop_assert_eq!(
-                (told.code, told.outcome, told.acks, told.needed),
+                (received.code, received.outcome, received.acks, received.needed),
                 (sent.code, sent.outcome, sent.acks, sent.needed)
             );
-            prop_assert!(told.what.starts_with("put ") && told.what.ends_with(" needed W=2, got 1"));
-            prop_assert!(told.advice.starts_with("again when ") && told.advice.ends_with(" is back"));
+            prop_assert!(received.what.starts_with("put ") && received.what.ends_with(" needed W=2, got 1"));
+            prop_assert!(received.advice.starts_with("again when ") && received.advice.ends_with(" is back"));
         }
     }
 }

@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 
 /// The only extended attribute that a new file receives automatically.
 #[cfg(any(target_os = "linux", target_vendor = "apple"))]
-const LABEL: &[u8] = b"security.selinux";
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 /// Replaces the contents of the file at `path` with `bytes`. A new file gets `mode`, minus the
 /// umask.
@@ -29,41 +29,43 @@ const LABEL: &[u8] = b"security.selinux";
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let found = match symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let new = filled(beside(path, Permissions::from_mode(mode))?, bytes)?;
+            let new = write_and_sync(temp_file_beside(path, Permissions::from_mode(mode))?, bytes)?;
             return Ok(new.persist(path).map(drop)?);
         }
         found => found?,
     };
-    if let Some(mut standard) = path.metadata().ok().and_then(|reached| standard(&reached)) {
+    if let Some(mut standard) =
+        path.metadata().ok().and_then(|reached| matching_std_stream(&reached))
+    {
         return standard.write_all(bytes);
     }
     // Always open the file, because a rename checks write permission on the directory only.
     let mut open = OpenOptions::new();
     open.write(true).truncate(false).mode(mode);
     // A symlink may point to a file that does not exist yet.
-    let mut there = match open.create(found.is_symlink()).open(path) {
+    let mut target = match open.create(found.is_symlink()).open(path) {
         Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => {
             let program = path.canonicalize()?;
-            let successor = successor(&program, &program.metadata()?).ok_or(error)?;
-            return Ok(filled(successor, bytes)?.persist(program).map(drop)?);
+            let successor = create_replacement(&program, &program.metadata()?).ok_or(error)?;
+            return Ok(write_and_sync(successor, bytes)?.persist(program).map(drop)?);
         }
         opened => opened?,
     };
-    if !there.metadata()?.is_file() {
-        return there.write_all(bytes);
+    if !target.metadata()?.is_file() {
+        return target.write_all(bytes);
     }
-    if let Some(successor) = successor(path, &found) {
+    if let Some(successor) = create_replacement(path, &found) {
         // The rename fails in a sticky directory, or if the file is a mount point.
-        if filled(successor, bytes)?.persist(path).is_ok() {
+        if write_and_sync(successor, bytes)?.persist(path).is_ok() {
             return Ok(());
         }
     }
-    overwrite(&mut there, bytes)
+    overwrite(&mut target, bytes)
 }
 
 /// Writes `bytes` to a temporary file and syncs it. Syncing before the rename ensures that a crash
 /// leaves either the old file or the new one, never an empty file.
-fn filled(mut new: NamedTempFile, bytes: &[u8]) -> io::Result<NamedTempFile> {
+fn write_and_sync(mut new: NamedTempFile, bytes: &[u8]) -> io::Result<NamedTempFile> {
     new.write_all(bytes)?;
     new.as_file().sync_all()?;
     Ok(new)
@@ -90,7 +92,7 @@ fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
 
 /// Returns standard output or standard error if it is the same file as `reached`. Writing through a
 /// separate descriptor would clobber earlier output, or be clobbered by later output.
-fn standard(reached: &Metadata) -> Option<File> {
+fn matching_std_stream(reached: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);
         let found = stream.metadata().ok()?;
@@ -101,13 +103,13 @@ fn standard(reached: &Metadata) -> Option<File> {
 
 /// Creates an empty temporary file with the same owner and mode, if the file at `path` can safely
 /// be replaced by a rename.
-fn successor(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
+fn create_replacement(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
     if !found.is_file() || found.nlink() > 1 || has_attributes(path) {
         return None;
     }
-    let new = beside(path, Permissions::from_mode(0o600)).ok()?;
-    let made = new.as_file().metadata().ok()?;
-    if (made.uid(), made.gid()) != (found.uid(), found.gid()) {
+    let new = temp_file_beside(path, Permissions::from_mode(0o600)).ok()?;
+    let created = new.as_file().metadata().ok()?;
+    if (created.uid(), created.gid()) != (found.uid(), found.gid()) {
         fchown(new.as_file(), Some(found.uid()), Some(found.gid())).ok()?;
     }
     // Set the mode last, because changing the owner clears the setuid and setgid bits.
@@ -122,7 +124,7 @@ fn has_attributes(path: &Path) -> bool {
     match rustix::fs::llistxattr(path, &mut names[..]) {
         Ok(length) => {
             let mut names = names[..length].split(|byte| *byte == 0);
-            names.any(|name| !name.is_empty() && name != LABEL)
+            names.any(|name| !name.is_empty() && name != SELINUX_LABEL)
         }
         Err(error) => error != Errno::NOTSUP,
     }
@@ -134,7 +136,7 @@ fn has_attributes(_path: &Path) -> bool {
     true
 }
 
-fn beside(path: &Path, permissions: Permissions) -> io::Result<NamedTempFile> {
+fn temp_file_beside(path: &Path, permissions: Permissions) -> io::Result<NamedTempFile> {
     let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let folder = folder.unwrap_or(Path::new("."));
     tempfile::Builder::new().permissions(permissions).tempfile_in(folder)
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_file_is_replaced_whole_and_keeps_its_mode() {
+    fn regular_file_is_replaced_atomically_and_keeps_its_mode() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("f");
         write(&path, b"one", 0o640).unwrap();
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_path_leads_to_is_written_and_stays_what_it_is() {
+    fn symlinks_and_hard_links_are_preserved() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         fs::write(at("target"), "a longer text").unwrap();
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_runs_is_replaced_and_runs_on() {
+    fn running_executable_is_replaced_and_keeps_running() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         for name in ["cat", "link"] {
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_written_into() {
+    fn named_pipe_is_written_in_place() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("pipe");
         assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sizes_of_a_progress_share_a_unit() {
+    fn progress_uses_one_unit_for_both_sizes() {
         assert_eq!(size_progress(57 << 30, 91 << 30), "57.0/91.0 GiB");
         assert_eq!(size_progress(1 << 20, 2 << 30), "0.0/2.0 GiB");
         assert_eq!(size_progress(3, 1000), "3/1000 B");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_short_at_any_size() {
+    fn formatted_rates_are_short_at_any_magnitude() {
         let cases = [
             (0.0, "0"),
             (0.01, "<0.1"),

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quantile_is_within_an_eighth() {
+    fn quantile_error_is_at_most_one_eighth() {
         let mut counts = [0; BUCKETS];
         (1..=10_000).for_each(|micros| counts[bucket(micros)] += 1);
         for (q, exact) in [(0.5, 5_000_f64), (0.99, 9_900.0), (1.0, 10_000.0)] {
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_form_loses_nothing() {
+    fn sparse_format_round_trips() {
         let mut counts = [0; BUCKETS];
         (counts[3], counts[77]) = (5, 9);
         assert_eq!(dense(&sparse(&counts)), counts);

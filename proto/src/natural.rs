@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 pub fn order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
-        let (one, other) = (digits(left), digits(right));
+        let (one, other) = (leading_digits(left), leading_digits(right));
         let found = match (one.is_empty(), other.is_empty()) {
             (false, false) => {
                 (left, right) = (&left[one.len()..], &right[other.len()..]);
@@ -41,7 +41,7 @@ pub fn sort(names: &mut [String]) {
     sort_by_name(names, |name| name.as_str());
 }
 
-fn digits(text: &str) -> &str {
+fn leading_digits(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     &text[..end]
 }
@@ -52,7 +52,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn numbers_in_names_count_as_numbers() {
+    fn digits_in_names_compare_numerically() {
         let mut names =
             ["n10", "n2", "n1", "n01", "n1b", "m", "n", "n1-10", "n1-9", "10", "9", "é1"];
         names.sort_by(|a, b| order(a, b));
@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_an_order(names in prop::collection::vec("[a0-1é-]{0,5}", 3)) {
+        fn natural_order_is_a_total_order(names in prop::collection::vec("[a0-1é-]{0,5}", 3)) {
             let [a, b, c] = &names[..] else { panic!("three names") };
             prop_assert_eq!(order(a, b), order(b, a).reverse());
             prop_assert_eq!(order(a, b) == Ordering::Equal, a == b);

@@ -19,17 +19,18 @@ pub fn progress(op: &Op) -> f64 {
         let moving = op.pairs.iter().flat_map(|pair| &pair.moving);
         let moving: f64 = moving.map(|it| it.progress_ratio).filter(|it| it.is_finite()).sum();
         match (op.copies_total, op.transitions_total) {
-            (0, total) => part(op.transitions_closed as f64, total),
-            (total, _) => part(op.copies_done as f64 + moving, total),
+            (0, total) => fraction_done(op.transitions_closed as f64, total),
+            (total, _) => fraction_done(op.copies_done as f64 + moving, total),
         }
     };
-    told(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
+    reported_progress(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
 }
 
 /// Returns the progress of an operation from its summary in the cluster view, or `None` if it is
 /// unknown.
 pub fn summary_progress(op: &OpSummary) -> Option<f64> {
-    told(op.progress_ratio).or_else(|| part(op.copies_done as f64, op.copies_total))
+    reported_progress(op.progress_ratio)
+        .or_else(|| fraction_done(op.copies_done as f64, op.copies_total))
 }
 
 /// Returns the number of stalled copies and steps.
@@ -37,15 +38,15 @@ pub fn stuck_count(op: &Op) -> u64 {
     op.stuck.iter().map(|stuck| 1 + u64::from(stuck.more)).fold(0, u64::saturating_add)
 }
 
-fn told(ratio: Option<f64>) -> Option<f64> {
-    ratio.filter(|ratio| ratio.is_finite()).map(under_way)
+fn reported_progress(ratio: Option<f64>) -> Option<f64> {
+    ratio.filter(|ratio| ratio.is_finite()).map(clamp_incomplete)
 }
 
-fn part(done: f64, total: u64) -> Option<f64> {
-    (total > 0).then(|| under_way(done / total as f64))
+fn fraction_done(done: f64, total: u64) -> Option<f64> {
+    (total > 0).then(|| clamp_incomplete(done / total as f64))
 }
 
-fn under_way(ratio: f64) -> f64 {
+fn clamp_incomplete(ratio: f64) -> f64 {
     ratio.clamp(0.0, 0.99)
 }
 
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_done_is_at_its_end() {
+    fn only_a_completed_operation_reaches_full_progress() {
         let mut op = Op { copies_total: 4, copies_done: 4, ..Default::default() };
         assert_eq!(progress(&op), 0.99);
         op.progress_ratio = Some(1.0);
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_says_the_same_or_that_it_is_not_known() {
+    fn summary_progress_is_reported_estimated_or_unknown() {
         let summary = |copies_done, copies_total, progress_ratio| {
             let op = OpSummary { copies_done, copies_total, progress_ratio, ..Default::default() };
             summary_progress(&op)

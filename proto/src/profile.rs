@@ -54,8 +54,8 @@ impl Profiles {
     /// # Errors
     ///
     /// Returns a message if the profile does not exist.
-    pub fn get(&self, wanted: Option<&str>) -> Result<Profile, String> {
-        let Some(name) = wanted.or(self.profile.as_deref()) else {
+    pub fn get(&self, requested: Option<&str>) -> Result<Profile, String> {
+        let Some(name) = requested.or(self.profile.as_deref()) else {
             return Ok(Profile::default());
         };
         self.profiles.get(name).cloned().ok_or_else(|| {
@@ -75,9 +75,9 @@ pub fn tls_files(
     defaults: &TlsPaths,
 ) -> ClientFiles {
     let beside = |path: &PathBuf| folder.map_or_else(|| path.clone(), |folder| folder.join(path));
-    let first = |flag: Option<PathBuf>, name, own: &Option<PathBuf>, usual: &Option<PathBuf>| {
+    let first = |flag: Option<PathBuf>, name, own: &Option<PathBuf>, fallback: &Option<PathBuf>| {
         let env = || env(name).map(PathBuf::from);
-        flag.or_else(env).or_else(|| own.as_ref().or(usual.as_ref()).map(beside))
+        flag.or_else(env).or_else(|| own.as_ref().or(fallback.as_ref()).map(beside))
     };
     ClientFiles {
         ca: first(flags.ca, "KVCTL_TLS_CA", &profile.ca, &defaults.ca),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_without_a_port_gets_the_usual_one() {
+    fn endpoint_without_a_port_gets_the_default_port() {
         assert_eq!(with_port(" db1.example.net "), "db1.example.net:7400");
         assert_eq!(with_port("10.0.0.1:7500"), "10.0.0.1:7500");
         assert_eq!(with_port("[::1]"), "[::1]:7400");

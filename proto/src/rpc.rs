@@ -97,7 +97,7 @@ pub(crate) fn send(
     timeout: Option<Duration>,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     let path = PathAndQuery::from_static(message.path());
-    let mut request = tonic::Request::new(Erased(message));
+    let mut request = tonic::Request::new(ErasedRequest(message));
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }
@@ -114,12 +114,12 @@ pub(crate) fn send(
 
 /// A type-erased request. It is a named type because the compiler cannot prove `Send` for a future
 /// that holds a bare `dyn`.
-struct Erased(Box<dyn Request>);
+struct ErasedRequest(Box<dyn Request>);
 
 struct ErasedCodec;
 
 impl Codec for ErasedCodec {
-    type Encode = Erased;
+    type Encode = ErasedRequest;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
@@ -134,10 +134,10 @@ impl Codec for ErasedCodec {
 }
 
 impl Encoder for ErasedCodec {
-    type Item = Erased;
+    type Item = ErasedRequest;
     type Error = Status;
 
-    fn encode(&mut self, message: Erased, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    fn encode(&mut self, message: ErasedRequest, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.0.encode_into(buffer)
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_lists_every_unary_method_of_the_contract() {
+    fn method_table_matches_the_proto_files() {
         let mut declared = Vec::new();
         for (service, source) in
             [("Kv", include_str!("../kv.proto")), ("Admin", include_str!("../admin.proto"))]

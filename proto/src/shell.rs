@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_told_from_words() {
+    fn commands_are_distinguished_from_prose() {
         assert!(
             is_command(INIT) && is_command("kvd dev") && is_command("unxz -c a | kvctl load -")
         );

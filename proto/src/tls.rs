@@ -80,7 +80,9 @@ impl ClientTls {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
             _ => {
-                return Err(TlsError::Combination("a client certificate and its key must be specified together"));
+                return Err(TlsError::Combination(
+                    "a client certificate and its key must be specified together",
+                ));
             }
         };
         let config = client_config(roots(ca)?, own);
@@ -185,7 +187,10 @@ pub fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
         roots.add(certificate).map_err(|error| {
-            TlsError::Content(file.to_owned(), format!("contains an invalid CA certificate: {error}"))
+            TlsError::Content(
+                file.to_owned(),
+                format!("contains an invalid CA certificate: {error}"),
+            )
         })?;
     }
     Ok(roots)
@@ -226,7 +231,7 @@ impl Facts {
             .map_err(|error| format!("is a malformed certificate: {error}"))?;
         let others = parsed.subject_alternative_name().ok().flatten();
         let others = others.iter().flat_map(|others| &others.value.general_names);
-        let names: Vec<String> = others.filter_map(name_of).collect();
+        let names: Vec<String> = others.filter_map(general_name_text).collect();
         let common = |name: &x509_parser::x509::X509Name<'_>| {
             let common = name.iter_common_name().next()?;
             Some(common.as_str().ok()?.to_owned())
@@ -256,7 +261,7 @@ impl Facts {
     }
 }
 
-fn name_of(name: &GeneralName<'_>) -> Option<String> {
+fn general_name_text(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => match bytes.len() {
@@ -272,7 +277,7 @@ fn name_of(name: &GeneralName<'_>) -> Option<String> {
 pub fn words(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
-        Some(error) => of_tls(error),
+        Some(error) => describe_tls_error(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             "closed the connection during the TLS handshake".into()
         }
@@ -285,17 +290,22 @@ pub fn is_of_tls(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<Error>())
 }
 
-fn of_tls(error: &Error) -> String {
+fn describe_tls_error(error: &Error) -> String {
     use CertificateError as Bad;
     match error {
         Error::InvalidCertificate(bad) => match bad {
             Bad::Expired | Bad::ExpiredContext { .. } => {
-                format!("presented a certificate that expired{}", when(bad))
+                format!("presented a certificate that expired{}", describe_validity_offset(bad))
             }
             Bad::NotValidYet | Bad::NotValidYetContext { .. } => {
-                format!("presented a certificate that is not valid yet{}", when(bad))
+                format!(
+                    "presented a certificate that is not valid yet{}",
+                    describe_validity_offset(bad)
+                )
             }
-            Bad::UnknownIssuer => "presented a certificate that is not signed by a trusted CA".into(),
+            Bad::UnknownIssuer => {
+                "presented a certificate that is not signed by a trusted CA".into()
+            }
             Bad::BadSignature => "presented a certificate with an invalid signature".into(),
             Bad::NotValidForName => "presented a certificate for a different name".into(),
             Bad::NotValidForNameContext { expected, presented } => {
@@ -308,7 +318,9 @@ fn of_tls(error: &Error) -> String {
                 let names = if names.is_empty() { "no host name".into() } else { names.join(", ") };
                 match expected.to_str() {
                     expected if expected == NODE_NAME => {
-                        format!("presented a certificate for {names}, which is not a node certificate")
+                        format!(
+                            "presented a certificate for {names}, which is not a node certificate"
+                        )
                     }
                     expected => format!("presented a certificate for {names}, not for {expected}"),
                 }
@@ -348,7 +360,7 @@ fn of_tls(error: &Error) -> String {
     }
 }
 
-fn when(bad: &CertificateError) -> String {
+fn describe_validity_offset(bad: &CertificateError) -> String {
     match bad {
         CertificateError::ExpiredContext { time, not_after } => {
             let ago = time.as_secs().saturating_sub(not_after.as_secs());
@@ -376,28 +388,34 @@ pub fn span(seconds: u64) -> String {
 mod tests {
     use super::*;
 
-    fn of(error: Error) -> String {
+    fn describe(error: Error) -> String {
         words(&io::Error::other(error))
     }
 
     #[test]
-    fn what_is_wrong_is_said_of_the_other_side() {
+    fn tls_errors_describe_the_remote_side() {
         let name = ServerName::try_from("db1.example.net").unwrap();
         let presented =
             vec!["DnsName(\"db2.example.net\")".to_owned(), format!("DnsName(\"{NODE_NAME}\")")];
         let expected = name.clone();
         let wrong = CertificateError::NotValidForNameContext { expected, presented };
         assert_eq!(
-            of(Error::InvalidCertificate(wrong)),
+            describe(Error::InvalidCertificate(wrong)),
             "presented a certificate for db2.example.net, not for db1.example.net"
         );
         let node = ServerName::try_from(NODE_NAME).unwrap();
         let presented = vec!["DnsName(\"app\")".to_owned()];
         let wrong = CertificateError::NotValidForNameContext { expected: node, presented };
-        assert!(of(Error::InvalidCertificate(wrong)).ends_with("for app, which is not a node certificate"));
+        assert!(
+            describe(Error::InvalidCertificate(wrong))
+                .ends_with("for app, which is not a node certificate")
+        );
         let alert = Error::AlertReceived(AlertDescription::CertificateRequired);
-        assert_eq!(of(alert), "requires a client certificate");
-        assert_eq!(of(Error::InvalidMessage(InvalidMessage::InvalidContentType)), "does not use TLS");
+        assert_eq!(describe(alert), "requires a client certificate");
+        assert_eq!(
+            describe(Error::InvalidMessage(InvalidMessage::InvalidContentType)),
+            "does not use TLS"
+        );
         assert_eq!(
             [span(5), span(600), span(86_400), span(864_000)],
             ["5 s", "10 min", "24 h", "10 days"]
@@ -405,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_do_not_go_together_are_refused() {
+    fn invalid_tls_settings_are_rejected() {
         assert!(ClientTls::load(&ClientFiles::default()).unwrap().is_none());
         let only = |ca: Option<&str>, cert: Option<&str>| ClientFiles {
             ca: ca.map(Into::into),
@@ -414,7 +432,9 @@ mod tests {
         };
         let refused = |files| ClientTls::load(&files).unwrap_err().to_string();
         assert!(refused(only(None, Some("c.pem"))).contains("specify the CA"));
-        assert!(refused(only(Some("ca.pem"), Some("c.pem"))).contains("must be specified together"));
+        assert!(
+            refused(only(Some("ca.pem"), Some("c.pem"))).contains("must be specified together")
+        );
         assert!(refused(only(Some("/nonexistent"), None)).contains("cannot read"));
         assert!(refused(only(Some("Cargo.toml"), None)).contains("contains no PEM certificate"));
     }

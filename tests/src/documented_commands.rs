@@ -5,32 +5,36 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 /// The replacement for a `format!` placeholder. It is valid as a name, a number and a file name.
-const FILLED_IN: &str = "1";
+const PLACEHOLDER_VALUE: &str = "1";
 
 /// A command that a message or a documentation page tells users to run.
 #[allow(dead_code, reason = "each crate uses a part of it")]
-pub(crate) struct Said {
+pub(crate) struct DocumentedCommand {
     /// The file that contains the command.
-    pub(crate) place: String,
+    pub(crate) location: String,
     /// The word that precedes the command on its line.
     pub(crate) before: String,
     /// The command's arguments, with quotes and redirections removed.
     pub(crate) words: Vec<String>,
     /// Whether the command is inline in prose, where it may be incomplete, such as `nodes wait`
     /// without a node.
-    pub(crate) is_named: bool,
+    pub(crate) is_inline: bool,
 }
 
 /// Finds every `program` command in the string literals and help text of all programs, and in the
 /// documentation.
-pub(crate) fn everywhere(program: &str) -> Vec<Said> {
+pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates are in the workspace");
     let mut texts = Vec::new();
     for folder in ["kvctl/src", "kvd/crates", "kvd/src", "kvtop/src", "proto/src"] {
         for file in files(&root.join(folder), "rs") {
             let code = read(&file);
             let code = code.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-            texts.extend(strings(code).iter().map(|text| (file.clone(), filled_in(text), false)));
+            texts.extend(
+                string_literals(code)
+                    .iter()
+                    .map(|text| (file.clone(), fill_placeholders(text), false)),
+            );
             // Help text is written as doc comments, so parse those as Markdown.
             let comments = code.lines().filter_map(|line| line.trim_start().strip_prefix("/// "));
             let comments = comments.collect::<Vec<_>>().join("\n");
@@ -44,30 +48,35 @@ pub(crate) fn everywhere(program: &str) -> Vec<Said> {
         let shown = examples(&read(&file)).into_iter();
         texts.extend(shown.map(|(it, named)| (file.clone(), it, named)));
     }
-    let of = |(file, text, is_named): (PathBuf, String, bool)| {
-        let place = file.strip_prefix(root).unwrap_or(&file).display().to_string();
+    let of = |(file, text, is_inline): (PathBuf, String, bool)| {
+        let location = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         let commands = commands(&text, program).into_iter();
-        commands.map(move |(before, words)| Said { place: place.clone(), before, words, is_named })
+        commands.map(move |(before, words)| DocumentedCommand {
+            location: location.clone(),
+            before,
+            words,
+            is_inline,
+        })
     };
     texts.into_iter().flat_map(of).collect()
 }
 
 /// Asserts that at least `least` commands were found and that `parse` accepts all of them.
-pub(crate) fn assert_understood<E: Display>(
-    said: &[Said],
+pub(crate) fn assert_all_parse<E: Display>(
+    documented: &[DocumentedCommand],
     least: usize,
-    parse: impl Fn(&Said) -> Result<(), E>,
+    parse: impl Fn(&DocumentedCommand) -> Result<(), E>,
 ) {
-    assert!(said.len() >= least, "only {} commands were found", said.len());
-    let wrong = |it: &Said| {
-        let line = format!("{}: {}", it.place, it.words.join(" "));
+    assert!(documented.len() >= least, "only {} commands were found", documented.len());
+    let wrong = |it: &DocumentedCommand| {
+        let line = format!("{}: {}", it.location, it.words.join(" "));
         if it.words.iter().any(|word| word.contains('…')) {
             return Some(format!("{line}\n    … is not valid in a command"));
         }
         let error = parse(it).err()?.to_string();
         Some(format!("{line}\n    {}", error.lines().next().unwrap_or_default()))
     };
-    let wrong: Vec<String> = said.iter().filter_map(wrong).collect();
+    let wrong: Vec<String> = documented.iter().filter_map(wrong).collect();
     assert!(wrong.is_empty(), "these documented commands do not parse:\n{}", wrong.join("\n"));
 }
 
@@ -87,7 +96,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
 }
 
 /// Returns the contents of each string literal in Rust source code.
-fn strings(code: &str) -> Vec<String> {
+fn string_literals(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut rest = code;
     while let Some(at) = rest.find(['"', '\'', '/']) {
@@ -132,12 +141,12 @@ fn literal(from: &str) -> (String, &str) {
     panic!("unterminated string literal: {text}");
 }
 
-fn filled_in(text: &str) -> String {
+fn fill_placeholders(text: &str) -> String {
     let text = text.replace("{{", "\u{1}").replace("}}", "\u{2}");
     let mut parts = text.split('{');
     let first = parts.next().unwrap_or_default().to_owned();
     let rest = parts.map(|part| match part.split_once('}') {
-        Some((_, after)) => format!("{FILLED_IN}{after}"),
+        Some((_, after)) => format!("{PLACEHOLDER_VALUE}{after}"),
         None => part.to_owned(),
     });
     let filled = first + &rest.collect::<String>();
@@ -217,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_found_in_what_is_said() {
+    fn commands_are_extracted_from_text() {
         let found = |text: &str| -> Vec<String> {
             commands(text, "kvctl").iter().map(|(_, words)| words[1..].join(" ")).collect()
         };
@@ -229,18 +238,18 @@ mod tests {
     }
 
     #[test]
-    fn a_page_shows_lines_with_a_prompt_scripts_and_code_in_its_text() {
+    fn examples_include_prompts_scripts_and_inline_code() {
         let page = "a `b c`\n```sh\n# d\ne f\n```\n```console\n$ g\nh\n```\n```text\ni\n```\n";
         let found = examples(page).into_iter().map(|(text, named)| format!("{text} {named}"));
         assert_eq!(found.collect::<Vec<_>>(), ["b c true", "e f false", "g false"]);
     }
 
     #[test]
-    fn strings_are_read_as_the_compiler_reads_them() {
+    fn string_literals_are_parsed_like_rust_source() {
         let code = r##"let a = '"'; // "not this"
             f::<'a>("one \"two\" \
                 three", r#"fo"ur"#)"##;
-        assert_eq!(strings(code), ["one \"two\" three", "fo\"ur"]);
-        assert_eq!(filled_in("kvctl get {key:?} {{}}"), "kvctl get 1 {}");
+        assert_eq!(string_literals(code), ["one \"two\" three", "fo\"ur"]);
+        assert_eq!(fill_placeholders("kvctl get {key:?} {{}}"), "kvctl get 1 {}");
     }
 }

@@ -4,7 +4,10 @@
 //! A test has to declare the matching [`crate::requirements`].
 
 use crate::eventually;
-use crate::requirements::{LOOP_DEVICE, PRELOAD, STRACE, TMPFS, Unmet, linux, root, tools};
+use crate::requirements::{
+    LOOP_DEVICE, PRELOAD, STRACE, TMPFS, UnmetRequirement, require_linux, require_root,
+    require_tools,
+};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,7 +26,7 @@ pub type Environment = Vec<(&'static str, String)>;
 ///
 /// # Panics
 /// If the command fails for any other reason.
-pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
+pub(crate) fn run_privileged(command: &mut Command) -> Result<(), UnmetRequirement> {
     const REFUSALS: [&str; 6] = [
         "permission denied",
         "operation not permitted",
@@ -39,11 +42,11 @@ pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
     let error = String::from_utf8_lossy(&stderr).trim().to_owned();
     let refused = REFUSALS.iter().any(|refusal| error.to_lowercase().contains(refusal));
     assert!(refused, "{command:?}: {status}: {error}");
-    Err(Unmet::because(error))
+    Err(UnmetRequirement::new(error))
 }
 
 /// Runs a command and asserts that it succeeds.
-pub(crate) fn must(command: &mut Command) {
+pub(crate) fn run_checked(command: &mut Command) {
     let Output { status, stderr, .. } = command.output().expect("the tool is installed");
     assert!(status.success(), "{command:?}: {status}: {}", String::from_utf8_lossy(&stderr));
 }
@@ -51,13 +54,13 @@ pub(crate) fn must(command: &mut Command) {
 // === file systems ===
 
 /// Simulates another program that consumes all free space on a file system until this is dropped.
-pub struct Neighbour {
+pub struct DiskFiller {
     file: PathBuf,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Neighbour {
+impl DiskFiller {
     /// Fills the file system at `path`, and keeps it full.
     pub fn fill(path: &Path) -> Self {
         let file = path.join("neighbour");
@@ -76,13 +79,13 @@ impl Neighbour {
                 std::thread::sleep(Duration::from_millis(1)); // avoids spinning on a core
             }
         };
-        Self { file, over, thread: Some(std::thread::spawn(take)) }
+        Self { file, stopped: over, thread: Some(std::thread::spawn(take)) }
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for DiskFiller {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         let _ = self.thread.take().map(JoinHandle::join); // the thread only allocates space
         let _ = fs::remove_file(&self.file); // on failure, the file disappears with the mount
     }
@@ -90,9 +93,9 @@ impl Drop for Neighbour {
 
 /// A private file system that is unmounted on drop.
 pub struct Mount {
-    at: TempDir,
+    mount_point: TempDir,
     /// For a loop device: the directory of the disk image, and the tool that cuts its power.
-    image: Option<(TempDir, Cut)>,
+    image: Option<(TempDir, PowerCutTool)>,
 }
 
 impl Mount {
@@ -102,15 +105,15 @@ impl Mount {
         Self::try_tmpfs(mib).expect("failed to mount a tmpfs")
     }
 
-    pub(crate) fn try_tmpfs(mib: u32) -> Result<Self, Unmet> {
-        linux()?;
-        tools(&["mount"])?;
+    pub(crate) fn try_tmpfs(mib: u32) -> Result<Self, UnmetRequirement> {
+        require_linux()?;
+        require_tools(&["mount"])?;
         let at = tempfile::tempdir().expect("failed to create a temporary directory");
         let size = format!("size={mib}m");
-        attempt(
+        run_privileged(
             Command::new("mount").args(["-t", "tmpfs", "-o", &size, "kvd-test"]).arg(at.path()),
         )?;
-        Ok(Self { at, image: None })
+        Ok(Self { mount_point: at, image: None })
     }
 
     /// Mounts a disk whose power can be cut: ext4 on a loop device backed by a sparse file.
@@ -119,51 +122,51 @@ impl Mount {
         Self::try_disk(mib).expect("failed to mount a loop device")
     }
 
-    pub(crate) fn try_disk(mib: u32) -> Result<Self, Unmet> {
-        linux()?;
-        root()?;
-        tools(&["mount", "mkfs.ext4", "cc"])?;
-        let beside = tempfile::tempdir().expect("failed to create a temporary directory");
-        let cut = Cut::build(beside.path());
-        let image = beside.path().join("image");
+    pub(crate) fn try_disk(mib: u32) -> Result<Self, UnmetRequirement> {
+        require_linux()?;
+        require_root()?;
+        require_tools(&["mount", "mkfs.ext4", "cc"])?;
+        let image_dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let cut = PowerCutTool::build(image_dir.path());
+        let image = image_dir.path().join("image");
         let file = File::create(&image).expect("failed to create the disk image");
         file.set_len(u64::from(mib) << 20).expect("failed to resize the disk image");
-        must(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image));
+        run_checked(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image));
         let at = tempfile::tempdir().expect("failed to create a temporary directory");
-        attempt(Command::new("mount").args(["-o", "loop"]).args([&image, at.path()]))?;
-        Ok(Self { at, image: Some((beside, cut)) })
+        run_privileged(Command::new("mount").args(["-o", "loop"]).args([&image, at.path()]))?;
+        Ok(Self { mount_point: at, image: Some((image_dir, cut)) })
     }
 
     /// Returns the mount point.
     pub fn path(&self) -> &Path {
-        self.at.path()
+        self.mount_point.path()
     }
 
     /// Resizes a tmpfs.
     pub fn resize(&self, mib: u32) {
         let size = format!("remount,size={mib}m");
-        must(Command::new("mount").args(["-o", &size]).arg(self.path()));
+        run_checked(Command::new("mount").args(["-o", &size]).arg(self.path()));
     }
 
     /// Simulates a power loss: all later writes and syncs fail, and unsynced data is lost.
     pub fn cut_power(&self) {
         let (_, cut) = self.image.as_ref().expect("power loss requires a loop device");
-        must(Command::new(&cut.0).arg(self.path()));
+        run_checked(Command::new(&cut.0).arg(self.path()));
     }
 
     /// Remounts the disk after a power loss. No process may have a file open on it.
     pub fn power_on(&self) {
-        let (beside, _) = self.image.as_ref().expect("power loss requires a loop device");
-        must(Command::new("umount").arg(self.path()));
-        let image = beside.path().join("image");
-        must(Command::new("mount").args(["-o", "loop"]).args([&image, self.path()]));
+        let (image_dir, _) = self.image.as_ref().expect("power loss requires a loop device");
+        run_checked(Command::new("umount").arg(self.path()));
+        let image = image_dir.path().join("image");
+        run_checked(Command::new("mount").args(["-o", "loop"]).args([&image, self.path()]));
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
         let umount = |lazily: &[&str]| {
-            let done = Command::new("umount").args(lazily).arg(self.at.path()).output();
+            let done = Command::new("umount").args(lazily).arg(self.mount_point.path()).output();
             done.is_ok_and(|done| done.status.success())
         };
         // A test that panicked may still have a file open there.
@@ -174,9 +177,9 @@ impl Drop for Mount {
 }
 
 /// A helper program that simulates a power loss on a file system.
-struct Cut(PathBuf);
+struct PowerCutTool(PathBuf);
 
-impl Cut {
+impl PowerCutTool {
     fn build(dir: &Path) -> Self {
         Self(compile(dir, "cut", include_str!("faults/cut.c"), &[]))
     }
@@ -185,7 +188,7 @@ impl Cut {
 fn compile(dir: &Path, name: &str, source: &str, flags: &[&str]) -> PathBuf {
     let (from, to) = (dir.join(format!("{name}.c")), dir.join(name));
     fs::write(&from, source).expect("failed to write the C source file");
-    must(Command::new("cc").args(["-O2", "-Wall"]).args(flags).arg("-o").args([&to, &from]));
+    run_checked(Command::new("cc").args(["-O2", "-Wall"]).args(flags).arg("-o").args([&to, &from]));
     to
 }
 
@@ -208,12 +211,12 @@ impl Shim {
     /// Returns an environment that completes only half of the `nth` write to a file whose path
     /// contains `part`, and then kills the process.
     pub fn torn_write(&self, part: &str, nth: u32) -> Environment {
-        self.with("KVD_SHIM_TEAR", format!("{part}:{nth}"))
+        self.env_with("KVD_SHIM_TEAR", format!("{part}:{nth}"))
     }
 
     /// Returns an environment in which syncs do nothing but report success.
-    pub fn lying_sync(&self) -> Environment {
-        self.with("KVD_SHIM_LYING_SYNC", "1".into())
+    pub fn ignored_sync(&self) -> Environment {
+        self.env_with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
     /// Returns an environment that shifts the wall clock forward by `days`, or back if negative.
@@ -223,47 +226,53 @@ impl Shim {
 
     /// Returns an environment that shifts the wall clock forward by `seconds`, or back if negative.
     pub fn clock_ahead_seconds(&self, seconds: i64) -> Environment {
-        self.with("KVD_SHIM_CLOCK_S", seconds.to_string())
+        self.env_with("KVD_SHIM_CLOCK_S", seconds.to_string())
     }
 
-    fn with(&self, name: &'static str, value: String) -> Environment {
+    fn env_with(&self, name: &'static str, value: String) -> Environment {
         let library = self.library.to_str().expect("the temporary path is valid UTF-8");
         vec![("LD_PRELOAD", library.into()), (name, value)]
     }
 }
 
 /// Injects a fault into one system call of a process, until this is dropped.
-pub struct Failing {
+pub struct SyscallFault {
     strace: Child,
     _log: TempDir,
 }
 
-impl Failing {
+impl SyscallFault {
     /// Makes every later `call` (such as `fdatasync`) by process `pid` fail with `error` (such as
     /// `EIO`). If `file` is given, only calls on that file fail.
-    pub fn calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Self {
+    pub fn fail_calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Self {
         STRACE.assert_declared();
         Self::inject(pid, call, &format!("error={error}"), file).expect("failed to attach strace")
     }
 
     /// Delays each thread's next `call` on `file` by `seconds`. The call then succeeds.
-    pub fn hangs_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Self {
+    pub fn delay_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Self {
         STRACE.assert_declared();
         let fault = format!("delay_enter={seconds}s:when=1");
         Self::inject(pid, call, &fault, Some(file)).expect("failed to attach strace")
     }
 
     /// Checks that strace can attach to another child of this process, as tests require.
-    pub(crate) fn probe() -> Result<(), Unmet> {
-        linux()?;
-        tools(&["strace"])?;
-        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("failed to start cat");
+    pub(crate) fn probe() -> Result<(), UnmetRequirement> {
+        require_linux()?;
+        require_tools(&["strace"])?;
+        let mut child =
+            Command::new("cat").stdin(Stdio::piped()).spawn().expect("failed to start cat");
         let attached = Self::inject(child.id(), "fdatasync", "error=EIO", None).map(drop);
         child.wait().expect("cat exits when its input is closed");
         attached
     }
 
-    fn inject(pid: u32, call: &str, fault: &str, file: Option<&Path>) -> Result<Self, Unmet> {
+    fn inject(
+        pid: u32,
+        call: &str,
+        fault: &str,
+        file: Option<&Path>,
+    ) -> Result<Self, UnmetRequirement> {
         let log = tempfile::tempdir().expect("failed to create a temporary directory");
         let errors = log.path().join("errors");
         let mut strace = Command::new("strace");
@@ -279,7 +288,8 @@ impl Failing {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&errors).expect("failed to create the strace error log"));
-        let mut failing = Self { strace: strace.spawn().expect("failed to start strace"), _log: log };
+        let mut failing =
+            Self { strace: strace.spawn().expect("failed to start strace"), _log: log };
         let attached = eventually("strace to attach to every thread", || {
             if failing.strace.try_wait().expect("failed to poll the child process").is_some() {
                 return Some(false);
@@ -291,11 +301,11 @@ impl Failing {
         }
         let why = fs::read_to_string(&errors).unwrap_or_default();
         assert!(why.contains("not permitted"), "strace exited: {why}");
-        Err(Unmet::because(why))
+        Err(UnmetRequirement::new(why))
     }
 }
 
-impl Drop for Failing {
+impl Drop for SyscallFault {
     fn drop(&mut self) {
         // When strace exits, it detaches from the process, which continues to run.
         let _ = self.strace.kill(); // strace may already have exited with the process

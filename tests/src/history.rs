@@ -19,14 +19,14 @@ pub const OPS_MAX: usize = 2_000_000;
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History {
     /// The parameters of the run.
-    pub run: Run,
+    pub run: RunInfo,
     /// The operations in invocation order. An operation's ID is its index.
     pub ops: Vec<Op>,
 }
 
 /// The parameters of the run that produced a history.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunInfo {
     /// The seed of the load.
     pub seed: u64,
     /// The name of the keyspace under load.
@@ -93,7 +93,7 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The operation succeeded.
-    Ok(Answer),
+    Ok(OpResponse),
     /// The operation failed, and nothing was stored or sent to a replica. All failed reads have
     /// this outcome.
     DefiniteFail(String),
@@ -103,7 +103,7 @@ pub enum Outcome {
 
 /// The response to a successful operation.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Answer {
+pub struct OpResponse {
     /// The versions that a read returned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<Version>,
@@ -158,7 +158,7 @@ impl Op {
     }
 
     /// Returns the response, if the operation succeeded.
-    pub fn answer(&self) -> Option<&Answer> {
+    pub fn response(&self) -> Option<&OpResponse> {
         match &self.outcome {
             Outcome::Ok(answer) => Some(answer),
             _ => None,
@@ -166,8 +166,8 @@ impl Op {
     }
 
     /// Returns the completion time, if the operation succeeded.
-    pub fn ok_ns(&self) -> Option<u64> {
-        self.answer().and(self.ended_ns)
+    pub fn succeeded_at_ns(&self) -> Option<u64> {
+        self.response().and(self.ended_ns)
     }
 
     /// Returns whether the write succeeded or is indeterminate.
@@ -185,17 +185,25 @@ impl fmt::Display for Op {
             Action::Put { value, .. } => write!(f, "the put of {value}")?,
             Action::Delete { .. } => write!(f, "the delete")?,
         }
-        write!(f, " (op {}, session {}, from {}", self.id, self.session, seconds(self.invoked_ns))?;
+        write!(
+            f,
+            " (op {}, session {}, from {}",
+            self.id,
+            self.session,
+            format_seconds(self.invoked_ns)
+        )?;
         match (&self.outcome, self.ended_ns) {
-            (Outcome::Ok(_), Some(at)) => write!(f, ", completed at {})", seconds(at)),
-            (Outcome::DefiniteFail(_), Some(at)) => write!(f, ", rejected at {})", seconds(at)),
-            (_, Some(at)) => write!(f, ", abandoned at {})", seconds(at)),
+            (Outcome::Ok(_), Some(at)) => write!(f, ", completed at {})", format_seconds(at)),
+            (Outcome::DefiniteFail(_), Some(at)) => {
+                write!(f, ", rejected at {})", format_seconds(at))
+            }
+            (_, Some(at)) => write!(f, ", abandoned at {})", format_seconds(at)),
             (_, None) => write!(f, ", no response)"),
         }
     }
 }
 
-fn seconds(ns: u64) -> String {
+fn format_seconds(ns: u64) -> String {
     format!("{:.6} s", ns as f64 / 1e9)
 }
 
@@ -217,7 +225,8 @@ impl TryFrom<String> for Dot {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {
-        let (actor, counter) = text.split_once(':').context("expected a dot of the form ACTOR:COUNTER")?;
+        let (actor, counter) =
+            text.split_once(':').context("expected a dot of the form ACTOR:COUNTER")?;
         let hex = |digits| u64::from_str_radix(digits, 16);
         Ok(Self { actor: hex(actor)?, counter: hex(counter)? })
     }
@@ -239,7 +248,8 @@ impl TryFrom<String> for Version {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {
-        let (value, dot) = text.rsplit_once('@').context("expected a version of the form VALUE@ACTOR:COUNTER")?;
+        let (value, dot) =
+            text.rsplit_once('@').context("expected a version of the form VALUE@ACTOR:COUNTER")?;
         Ok(Self { value: value.to_owned(), dot: Dot::try_from(dot.to_owned())? })
     }
 }
@@ -254,7 +264,7 @@ pub struct Recorder {
 
 impl Recorder {
     /// Creates an empty recorder and starts its clock.
-    pub fn new(run: Run) -> Self {
+    pub fn new(run: RunInfo) -> Self {
         let history = Mutex::new(History { run, ops: Vec::new() });
         Self { started: Instant::now(), history }
     }
@@ -281,7 +291,7 @@ impl Recorder {
     }
 
     /// Records the outcome of an operation.
-    pub fn end(&self, id: u64, nodes: Vec<String>, outcome: Outcome) {
+    pub fn complete(&self, id: u64, nodes: Vec<String>, outcome: Outcome) {
         let mut history = self.lock();
         let at = self.now_ns();
         let op = &mut history.ops[id as usize];
@@ -316,8 +326,8 @@ impl Recorder {
 
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
-enum Line {
-    Begin(Run),
+enum HistoryLine {
+    Begin(RunInfo),
     Invoke {
         at_ns: u64,
         op: u64,
@@ -331,7 +341,7 @@ enum Line {
         op: u64,
         nodes: Vec<String>,
         #[serde(flatten)]
-        answer: Answer,
+        answer: OpResponse,
     },
     Fail {
         at_ns: u64,
@@ -353,10 +363,10 @@ impl History {
         let mut lines = Vec::new();
         for op in &self.ops {
             lines.push((op.invoked_ns, op.invocation()));
-            lines.extend(op.ended_ns.map(|at_ns| (at_ns, op.end(at_ns))));
+            lines.extend(op.ended_ns.map(|at_ns| (at_ns, op.completion(at_ns))));
         }
         lines.sort_by_key(|(at_ns, _)| *at_ns);
-        let mut text = serde_json::to_string(&Line::Begin(self.run.clone()))? + "\n";
+        let mut text = serde_json::to_string(&HistoryLine::Begin(self.run.clone()))? + "\n";
         for (_, line) in lines {
             text += &serde_json::to_string(&line)?;
             text.push('\n');
@@ -388,28 +398,32 @@ impl History {
 }
 
 impl Op {
-    fn invocation(&self) -> Line {
+    fn invocation(&self) -> HistoryLine {
         let (session, key, action) = (self.session, self.key.clone(), self.action.clone());
-        Line::Invoke { at_ns: self.invoked_ns, op: self.id, session, key, action }
+        HistoryLine::Invoke { at_ns: self.invoked_ns, op: self.id, session, key, action }
     }
 
-    fn end(&self, at_ns: u64) -> Line {
+    fn completion(&self, at_ns: u64) -> HistoryLine {
         let (op, nodes) = (self.id, self.nodes.clone());
         match self.outcome.clone() {
-            Outcome::Ok(answer) => Line::Ok { at_ns, op, nodes, answer },
-            Outcome::DefiniteFail(why) => Line::Fail { at_ns, op, nodes, why },
-            Outcome::Indeterminate(why) => Line::Info { at_ns, op, nodes, why },
+            Outcome::Ok(answer) => HistoryLine::Ok { at_ns, op, nodes, answer },
+            Outcome::DefiniteFail(why) => HistoryLine::Fail { at_ns, op, nodes, why },
+            Outcome::Indeterminate(why) => HistoryLine::Info { at_ns, op, nodes, why },
         }
     }
 }
 
-fn read_line(line: Line, run: &mut Option<Run>, ops: &mut BTreeMap<u64, Op>) -> anyhow::Result<()> {
+fn read_line(
+    line: HistoryLine,
+    run: &mut Option<RunInfo>,
+    ops: &mut BTreeMap<u64, Op>,
+) -> anyhow::Result<()> {
     let (id, ended_ns, asked, outcome) = match line {
-        Line::Begin(begun) => {
+        HistoryLine::Begin(begun) => {
             *run = Some(begun);
             return Ok(());
         }
-        Line::Invoke { at_ns, op: id, session, key, action } => {
+        HistoryLine::Invoke { at_ns, op: id, session, key, action } => {
             let outcome = Outcome::Indeterminate("no response".into());
             let (invoked_ns, ended_ns, nodes) = (at_ns, None, Vec::new());
             let op = Op { id, session, key, action, invoked_ns, ended_ns, nodes, outcome };
@@ -418,11 +432,16 @@ fn read_line(line: Line, run: &mut Option<Run>, ops: &mut BTreeMap<u64, Op>) -> 
             }
             return Ok(());
         }
-        Line::Ok { at_ns, op, nodes, answer } => (op, at_ns, nodes, Outcome::Ok(answer)),
-        Line::Fail { at_ns, op, nodes, why } => (op, at_ns, nodes, Outcome::DefiniteFail(why)),
-        Line::Info { at_ns, op, nodes, why } => (op, at_ns, nodes, Outcome::Indeterminate(why)),
+        HistoryLine::Ok { at_ns, op, nodes, answer } => (op, at_ns, nodes, Outcome::Ok(answer)),
+        HistoryLine::Fail { at_ns, op, nodes, why } => {
+            (op, at_ns, nodes, Outcome::DefiniteFail(why))
+        }
+        HistoryLine::Info { at_ns, op, nodes, why } => {
+            (op, at_ns, nodes, Outcome::Indeterminate(why))
+        }
     };
-    let op = ops.get_mut(&id).with_context(|| format!("op {id} completes but was never invoked"))?;
+    let op =
+        ops.get_mut(&id).with_context(|| format!("op {id} completes but was never invoked"))?;
     (op.ended_ns, op.nodes, op.outcome) = (Some(ended_ns), asked, outcome);
     Ok(())
 }
@@ -432,8 +451,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_survives_the_trip_through_a_file() {
-        let recorder = Recorder::new(Run {
+    fn history_round_trips_through_json_lines() {
+        let recorder = Recorder::new(RunInfo {
             seed: 7,
             keyspace: "orders".into(),
             strict: true,
@@ -453,12 +472,12 @@ mod tests {
             .collect();
         let nodes = vec!["n1".to_owned(), "n3".to_owned()];
         let dot = Some(Dot { actor: 1, counter: u64::MAX });
-        let answer = Answer { dot, ..Default::default() };
-        recorder.end(ids[0], nodes.clone(), Outcome::Ok(answer));
+        let answer = OpResponse { dot, ..Default::default() };
+        recorder.complete(ids[0], nodes.clone(), Outcome::Ok(answer));
         let versions = vec![version("w7-1", 4), version("odd@value", 5)];
-        let answer = Answer { versions, context: "c1".into(), ..Default::default() };
-        recorder.end(ids[1], nodes.clone(), Outcome::Ok(answer));
-        recorder.end(ids[2], nodes, Outcome::DefiniteFail("draining".into()));
+        let answer = OpResponse { versions, context: "c1".into(), ..Default::default() };
+        recorder.complete(ids[1], nodes.clone(), Outcome::Ok(answer));
+        recorder.complete(ids[2], nodes, Outcome::DefiniteFail("draining".into()));
         let history = recorder.history();
         let text = history.to_lines().unwrap();
         assert_eq!(text.lines().count(), 1 + 4 + 3, "{text}");

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The headers, keyed by lowercase name.
@@ -17,12 +17,12 @@ pub struct Answer {
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Parses the status line and headers, and returns them with the offset of the body. Returns
     /// `None` if the head is incomplete.
-    fn begin(heard: &[u8]) -> Option<(Self, usize)> {
-        let end = heard.windows(4).position(|four| four == b"\r\n\r\n")?;
-        let head = String::from_utf8_lossy(&heard[..end]);
+    fn parse_head(received: &[u8]) -> Option<(Self, usize)> {
+        let end = received.windows(4).position(|four| four == b"\r\n\r\n")?;
+        let head = String::from_utf8_lossy(&received[..end]);
         let mut lines = head.lines();
         let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
         let headers: BTreeMap<String, String> = lines
@@ -33,7 +33,7 @@ impl Answer {
     }
 
     /// Returns the value of the `Content-Length` header, if present.
-    fn length(&self) -> Option<usize> {
+    fn content_length(&self) -> Option<usize> {
         self.header("content-length").parse().ok()
     }
 
@@ -52,13 +52,13 @@ impl Answer {
 }
 
 /// Sends one request on a new connection.
-pub fn ask(
+pub fn send_request(
     address: &str,
     (method, path): (&str, &str),
     headers: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
-    ask_by(&mut connect(address), (method, path), headers, body)
+) -> HttpResponse {
+    send_request_on(&mut connect(address), (method, path), headers, body)
 }
 
 /// Opens a connection with a read timeout.
@@ -72,32 +72,32 @@ pub fn connect(address: &str) -> TcpStream {
 }
 
 /// Sends one request with `Connection: close` on an existing connection.
-pub fn ask_by(
+pub fn send_request_on(
     stream: &mut (impl Read + Write),
     (method, path): (&str, &str),
     headers: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
-    let head = head((method, path), &[&[("connection", "close")], headers].concat(), body);
-    say(stream, &[head.as_bytes(), body].concat(), method == "HEAD")
+) -> HttpResponse {
+    let head = format_head((method, path), &[&[("connection", "close")], headers].concat(), body);
+    send_raw(stream, &[head.as_bytes(), body].concat(), method == "HEAD")
 }
 
 /// Sends raw bytes, which need not be valid HTTP, and reads the response.
 ///
 /// # Panics
 /// If no response arrives.
-pub fn say(stream: &mut (impl Read + Write), bytes: &[u8], is_head: bool) -> Answer {
+pub fn send_raw(stream: &mut (impl Read + Write), bytes: &[u8], is_head: bool) -> HttpResponse {
     let _ = stream.write_all(bytes); // the server may reject the request before it is fully sent
     let _ = stream.flush();
-    let mut heard = Vec::new();
-    let ended = stream.read_to_end(&mut heard);
-    let (mut answer, body_at) =
-        Answer::begin(&heard).unwrap_or_else(|| panic!("no response: {ended:?} {heard:?}"));
-    answer.body = heard.split_off(body_at);
-    if !is_head && let Some(length) = answer.length() {
-        assert_eq!(answer.body.len(), length, "truncated response: {answer:?}");
+    let mut received = Vec::new();
+    let ended = stream.read_to_end(&mut received);
+    let (mut response, body_at) = HttpResponse::parse_head(&received)
+        .unwrap_or_else(|| panic!("no response: {ended:?} {received:?}"));
+    response.body = received.split_off(body_at);
+    if !is_head && let Some(length) = response.content_length() {
+        assert_eq!(response.body.len(), length, "truncated response: {response:?}");
     }
-    answer
+    response
 }
 
 /// A keep-alive connection, like those in an application's connection pool.
@@ -117,12 +117,12 @@ impl Connection {
     }
 
     /// Sends one request, reconnecting first if the node has closed the connection.
-    pub async fn ask(
+    pub async fn send(
         &mut self,
         (method, path): (&str, &str),
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> io::Result<Answer> {
+    ) -> io::Result<HttpResponse> {
         // Nodes close idle connections. Like a connection pool, check for that before sending.
         let is_open = |stream: &tokio::net::TcpStream| {
             let read = stream.try_read(&mut [0]);
@@ -132,34 +132,34 @@ impl Connection {
             *self = Self::open(&self.address).await?;
         }
         let mut stream = self.stream.take().ok_or(io::ErrorKind::NotConnected)?;
-        let head = head((method, path), headers, body);
+        let head = format_head((method, path), headers, body);
         stream.write_all(&[head.as_bytes(), body].concat()).await?;
-        let mut heard = Vec::with_capacity(2048);
-        let (mut answer, body_at) = loop {
-            read_more(&mut stream, &mut heard).await?;
-            if let Some(begun) = Answer::begin(&heard) {
+        let mut received = Vec::with_capacity(2048);
+        let (mut response, body_at) = loop {
+            read_more(&mut stream, &mut received).await?;
+            if let Some(begun) = HttpResponse::parse_head(&received) {
                 break begun;
             }
         };
-        let length = if method == "HEAD" { 0 } else { answer.length().unwrap_or(0) };
-        while heard.len() < body_at + length {
-            read_more(&mut stream, &mut heard).await?;
+        let length = if method == "HEAD" { 0 } else { response.content_length().unwrap_or(0) };
+        while received.len() < body_at + length {
+            read_more(&mut stream, &mut received).await?;
         }
-        answer.body = heard.split_off(body_at);
-        self.stream = Some(stream).filter(|_| answer.header("connection") != "close");
-        Ok(answer)
+        response.body = received.split_off(body_at);
+        self.stream = Some(stream).filter(|_| response.header("connection") != "close");
+        Ok(response)
     }
 }
 
-async fn read_more(stream: &mut tokio::net::TcpStream, heard: &mut Vec<u8>) -> io::Result<()> {
-    match stream.read_buf(heard).await? {
+async fn read_more(stream: &mut tokio::net::TcpStream, received: &mut Vec<u8>) -> io::Result<()> {
+    match stream.read_buf(received).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(()),
     }
 }
 
 /// Formats the request line and headers.
-fn head((method, path): (&str, &str), headers: &[(&str, &str)], body: &[u8]) -> String {
+fn format_head((method, path): (&str, &str), headers: &[(&str, &str)], body: &[u8]) -> String {
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: kvd\r\n");
     if !body.is_empty() || method == "PUT" {
         head += &format!("content-length: {}\r\n", body.len());

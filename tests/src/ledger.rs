@@ -1,7 +1,7 @@
 //! A client-side record of which writes were acknowledged and which are indeterminate. Comparing it
 //! with the cluster's contents after a fault reveals lost and fabricated values.
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::client::Client;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 
 /// The number of keys that each writer overwrites repeatedly.
-const KEYS_A_WRITER: u64 = 64;
+const KEYS_PER_WRITER: u64 = 64;
 
 /// The request timeout, in milliseconds.
 const TIMEOUT_MS: u32 = 10_000;
@@ -28,16 +28,16 @@ pub struct Ledger {
 struct Writer {
     name: usize,
     next: u64,
-    keys: BTreeMap<String, Known>,
+    keys: BTreeMap<String, KeyState>,
 }
 
 /// The expected state of one key.
 #[derive(Default)]
-struct Known {
+struct KeyState {
     /// The latest acknowledged write and the context that it returned.
-    sure: Option<(u64, Bytes)>,
+    acknowledged: Option<(u64, Bytes)>,
     /// A later write whose outcome is unknown. Once this is set, the key is not written again.
-    doubtful: Option<u64>,
+    indeterminate: Option<u64>,
 }
 
 impl Ledger {
@@ -61,11 +61,14 @@ impl Ledger {
     /// If that takes longer than [`WAIT_TIMEOUT`].
     pub async fn write(&mut self, client: &Client, w: Option<u32>, enough: usize) -> Vec<Status> {
         let (count, bytes) = (&self.acknowledged, self.value_bytes);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let until = count.load(Ordering::Relaxed).saturating_add(enough);
         let writers = self.writers.iter_mut().map(|writer| async move {
             while count.load(Ordering::Relaxed) < until {
-                assert!(Instant::now() < deadline, "timed out waiting for enough writes or a failure");
+                assert!(
+                    Instant::now() < deadline,
+                    "timed out waiting for enough writes or a failure"
+                );
                 writer.write_one(client, w, bytes).await?;
                 count.fetch_add(1, Ordering::Relaxed);
             }
@@ -80,7 +83,7 @@ impl Ledger {
     ///
     /// # Panics
     /// If a key has a value that was never written, or cannot be read within [`WAIT_TIMEOUT`].
-    pub async fn lost(&self, client: &Client, r: Option<u32>) -> Vec<String> {
+    pub async fn find_lost_writes(&self, client: &Client, r: Option<u32>) -> Vec<String> {
         let mut lost = Vec::new();
         for (key, known) in self.writers.iter().flat_map(|writer| &writer.keys) {
             let get = GetRequest {
@@ -89,7 +92,7 @@ impl Ledger {
                 timeout_ms: TIMEOUT_MS,
                 ..Default::default()
             };
-            let until = Instant::now() + PATIENCE;
+            let until = Instant::now() + WAIT_TIMEOUT;
             let siblings = loop {
                 match client.kv().get(get.clone()).await {
                     Ok(found) => break found.into_inner().siblings,
@@ -97,12 +100,14 @@ impl Ledger {
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             };
-            let found: Vec<u64> =
-                siblings.iter().map(|sibling| self.number(key, known, &sibling.value)).collect();
-            let sure = known.sure.as_ref().map(|(number, _)| *number);
+            let found: Vec<u64> = siblings
+                .iter()
+                .map(|sibling| self.write_number(key, known, &sibling.value))
+                .collect();
+            let sure = known.acknowledged.as_ref().map(|(number, _)| *number);
             // An indeterminate write either replaced the previous write or was not applied.
-            let is_there =
-                found == sure.as_slice() || !found.is_empty() && found == known.doubtful.as_slice();
+            let is_there = found == sure.as_slice()
+                || !found.is_empty() && found == known.indeterminate.as_slice();
             if !is_there {
                 lost.push(format!("{key}: expected write {sure:?}, found {found:?}"));
             }
@@ -111,15 +116,17 @@ impl Ledger {
     }
 
     /// Returns the sequence number of the write that stored `value` under `key`.
-    fn number(&self, key: &str, known: &Known, value: &[u8]) -> u64 {
+    fn write_number(&self, key: &str, known: &KeyState, value: &[u8]) -> u64 {
         let text = String::from_utf8_lossy(value);
         let number = text.split('#').nth(1).and_then(|number| number.parse::<u64>().ok());
-        let last = known.doubtful.max(known.sure.as_ref().map(|(number, _)| *number));
+        let last = known.indeterminate.max(known.acknowledged.as_ref().map(|(number, _)| *number));
         let written = number.filter(|number| {
-            Some(*number) <= last && value == value_of(key, *number, self.value_bytes)
+            Some(*number) <= last && value == make_value(key, *number, self.value_bytes)
         });
         let start = &value[..value.len().min(40)];
-        written.unwrap_or_else(|| panic!("{key} has a value that was never written: {}", start.escape_ascii()))
+        written.unwrap_or_else(|| {
+            panic!("{key} has a value that was never written: {}", start.escape_ascii())
+        })
     }
 }
 
@@ -132,22 +139,23 @@ impl Writer {
     ) -> Result<(), Status> {
         let number = self.next;
         self.next += 1;
-        let mut keys = (number..).map(|turn| format!("w{}-k{}", self.name, turn % KEYS_A_WRITER));
-        let in_doubt = |key: &String| self.keys.get(key).is_some_and(|k| k.doubtful.is_some());
-        let key = keys.find(|key| !in_doubt(key)).expect("at least one key has no indeterminate write");
+        let mut keys = (number..).map(|turn| format!("w{}-k{}", self.name, turn % KEYS_PER_WRITER));
+        let in_doubt = |key: &String| self.keys.get(key).is_some_and(|k| k.indeterminate.is_some());
+        let key =
+            keys.find(|key| !in_doubt(key)).expect("at least one key has no indeterminate write");
         let known = self.keys.entry(key.clone()).or_default();
         let put = PutRequest {
             key: key.clone().into(),
-            value: value_of(&key, number, bytes).into(),
-            context: known.sure.clone().unwrap_or_default().1,
+            value: make_value(&key, number, bytes).into(),
+            context: known.acknowledged.clone().unwrap_or_default().1,
             w,
             timeout_ms: TIMEOUT_MS,
             ..Default::default()
         };
         match client.kv().put(put).await {
-            Ok(reply) => known.sure = Some((number, reply.into_inner().context)),
+            Ok(reply) => known.acknowledged = Some((number, reply.into_inner().context)),
             Err(error) => {
-                known.doubtful = Some(number);
+                known.indeterminate = Some(number);
                 return Err(error);
             }
         }
@@ -155,7 +163,7 @@ impl Writer {
     }
 }
 
-fn value_of(key: &str, number: u64, bytes: usize) -> Vec<u8> {
+fn make_value(key: &str, number: u64, bytes: usize) -> Vec<u8> {
     let start = format!("{key}#{number}#");
     start.bytes().cycle().take(bytes.max(start.len())).collect()
 }

@@ -39,25 +39,29 @@ use std::time::{Duration, Instant};
 
 /// The default timeout for waiting on a condition. It is generous because tests run on shared
 /// machines.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The minimum interval between two checks of a condition.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `poll` returns a value, and returns that value. The interval grows with the elapsed
 /// time, because polling takes CPU time from the system under test.
 ///
 /// # Panics
 /// After [`WAIT_TIMEOUT`]. `what` describes the awaited condition in the panic message.
-pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         let waited = begun.elapsed();
-        assert!(waited < PATIENCE, "timed out after {} s waiting for {what}", PATIENCE.as_secs());
-        std::thread::sleep((waited / 20).clamp(PAUSE, 10 * PAUSE));
+        assert!(
+            waited < WAIT_TIMEOUT,
+            "timed out after {} s waiting for {what}",
+            WAIT_TIMEOUT.as_secs()
+        );
+        std::thread::sleep((waited / 20).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL));
     }
 }
 
@@ -66,7 +70,7 @@ pub fn throughout(period: Duration, mut check: impl FnMut()) {
     let started = Instant::now();
     while started.elapsed() < period {
         check();
-        std::thread::sleep(PAUSE.max(period / 200));
+        std::thread::sleep(POLL_INTERVAL.max(period / 200));
     }
 }
 
@@ -82,18 +86,18 @@ pub fn size<T>(default: T, full: T) -> T {
 ///
 /// # Panics
 /// If all attempts fail. The message includes each attempt's error.
-pub fn one_of_three<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let mut wrong = Vec::new();
-    while wrong.len() < 3 {
+pub fn try_three_times<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let mut errors = Vec::new();
+    while errors.len() < 3 {
         match attempt() {
             Ok(found) => return found,
             Err(why) => {
-                eprintln!("{what}, attempt {}: {why}", wrong.len() + 1);
-                wrong.push(why);
+                eprintln!("{what}, attempt {}: {why}", errors.len() + 1);
+                errors.push(why);
             }
         }
     }
-    panic!("{what}: {wrong:?}");
+    panic!("{what}: {errors:?}");
 }
 
 /// Returns random bytes from the operating system. No test depends on their values.

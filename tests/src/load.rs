@@ -6,7 +6,7 @@
 
 pub mod transport;
 
-use crate::history::{Action, Answer, Dot, History, Op, Outcome, Recorder, Run, Version};
+use crate::history::{Action, Dot, History, Op, OpResponse, Outcome, Recorder, RunInfo, Version};
 use crate::process::Node;
 use crate::rng::Rng;
 use bytes::Bytes;
@@ -20,24 +20,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use transport::{Reply, Request, Way};
+use transport::{Reply, Request, Transport};
 
 /// An attempt reserves 1/N of its timeout for the response. The node then times out first, and
 /// gives a more detailed error than a client-side timeout would.
-const WAY_BACK: u32 = 10;
+const RESPONSE_MARGIN_DIVISOR: u32 = 10;
 
 /// The delay after a failed operation, which prevents a busy loop when the whole cluster is down.
-const REST: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// How long the final read of each key is retried.
-const FINAL_PATIENCE: Duration = Duration::from_secs(30);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The factor by which [`Load::set_boost`] raises the request rate.
-const HURRY_FACTOR: u32 = 4;
+const BOOST_FACTOR: u32 = 4;
 
 /// The parameters of a load.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct LoadOptions {
     /// The seed for all random choices. It does not determine how sessions interleave.
     pub seed: u64,
     /// The keyspace to use.
@@ -45,9 +45,9 @@ pub struct Options {
     /// Whether the keyspace is strict, with R + W > N.
     pub strict: bool,
     /// Whether the keyspace's R is ever N/2 or less.
-    pub reads_few: bool,
+    pub has_minority_reads: bool,
     /// Whether the keyspace is last-write-wins.
-    pub newest_wins: bool,
+    pub last_write_wins: bool,
     /// The number of concurrent sessions.
     pub sessions: u32,
     /// The number of keys, named `k0`, `k1` and so on. Fewer keys cause more siblings and
@@ -72,19 +72,19 @@ pub struct Options {
     pub dial: Dial,
     /// The number of sessions that use plaintext HTTP. HTTP responses contain no dots, so such a
     /// history is useful for statistics but not for the checkers.
-    pub by_http: u32,
+    pub http_sessions: u32,
     /// Whether every other session sends its gets and puts as batches.
     pub in_batches: bool,
 }
 
-impl Default for Options {
+impl Default for LoadOptions {
     fn default() -> Self {
         Self {
             seed: 0,
             keyspace: "default".into(),
             strict: false,
-            reads_few: false,
-            newest_wins: false,
+            has_minority_reads: false,
+            last_write_wins: false,
             sessions: 8,
             keys: 20,
             per_second: Some(crate::size(100, 400)),
@@ -95,7 +95,7 @@ impl Default for Options {
             deadline: Duration::from_secs(4),
             tries: 2,
             dial: Dial::default(),
-            by_http: 0,
+            http_sessions: 0,
             in_batches: false,
         }
     }
@@ -103,20 +103,20 @@ impl Default for Options {
 
 /// A running load generator, which stops when it is dropped.
 pub struct Load {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     sessions: Vec<JoinHandle<()>>,
     /// A dedicated runtime, so that the load continues while the test manipulates the cluster.
     runtime: Runtime,
 }
 
-struct Shared {
-    options: Options,
+struct SharedState {
+    options: LoadOptions,
     /// The name and address of each node.
     nodes: Vec<(String, String)>,
     recorder: Recorder,
     writes: AtomicU64,
     stop: AtomicBool,
-    is_hurried: AtomicBool,
+    is_boosted: AtomicBool,
 }
 
 impl Load {
@@ -124,15 +124,22 @@ impl Load {
     ///
     /// # Panics
     /// If the runtime's thread cannot be created.
-    pub fn start(nodes: &[Node], options: Options) -> Self {
+    pub fn start(nodes: &[Node], options: LoadOptions) -> Self {
         let named = nodes.iter().map(|node| (node.name.clone(), node.address.clone()));
-        let Options { seed, keyspace, strict, reads_few, newest_wins, .. } = options.clone();
-        let shared = Arc::new(Shared {
+        let LoadOptions {
+            seed,
+            keyspace,
+            strict,
+            has_minority_reads: reads_few,
+            last_write_wins: newest_wins,
+            ..
+        } = options.clone();
+        let shared = Arc::new(SharedState {
             nodes: named.collect(),
-            recorder: Recorder::new(Run { seed, keyspace, strict, reads_few, newest_wins }),
+            recorder: Recorder::new(RunInfo { seed, keyspace, strict, reads_few, newest_wins }),
             writes: AtomicU64::new(0),
             stop: AtomicBool::new(false),
-            is_hurried: AtomicBool::new(false),
+            is_boosted: AtomicBool::new(false),
             options,
         });
         let runtime =
@@ -154,20 +161,20 @@ impl Load {
     }
 
     /// Returns the number of operations invoked so far.
-    pub fn begun(&self) -> usize {
+    pub fn invoked_count(&self) -> usize {
         self.shared.recorder.len()
     }
 
     /// Raises the request rate, or restores it. This is for phases that only accumulate operations.
-    pub fn hurry(&self, is_hurried: bool) {
-        self.shared.is_hurried.store(is_hurried, Ordering::Relaxed);
+    pub fn set_boost(&self, is_hurried: bool) {
+        self.shared.is_boosted.store(is_hurried, Ordering::Relaxed);
     }
 
     /// Returns whether more than `count` operations of each kind in the mix have succeeded.
     pub fn has_completed_of_each_kind(&self, count: usize) -> bool {
-        let summary = Summary::of(&self.shared.recorder.history());
+        let summary = Summary::from_history(&self.shared.recorder.history());
         let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
-        ["get", "put"].into_iter().chain(deletes).all(|kind| summary.of_kind(kind).ok > count)
+        ["get", "put"].into_iter().chain(deletes).all(|kind| summary.stats_for(kind).ok > count)
     }
 
     /// Stops the load, waits for in-flight operations, and returns the history.
@@ -175,7 +182,7 @@ impl Load {
     /// # Panics
     /// If a session panicked.
     pub fn stop(mut self) -> History {
-        self.rest();
+        self.drain();
         self.shared.recorder.history()
     }
 
@@ -187,7 +194,7 @@ impl Load {
     /// # Panics
     /// If a session panicked.
     pub fn stop_and_read_all(mut self, n: u32) -> History {
-        self.rest();
+        self.drain();
         let reader = Session::new(Arc::clone(&self.shared), self.shared.options.sessions);
         self.runtime.block_on(reader.read_all(n));
         self.shared.recorder.history()
@@ -197,7 +204,7 @@ impl Load {
     ///
     /// # Panics
     /// If a session panicked.
-    pub fn rest(&mut self) {
+    pub fn drain(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for session in self.sessions.drain(..) {
             self.runtime.block_on(session).expect("a load session panicked");
@@ -209,32 +216,32 @@ impl Load {
 
 /// A session's latest context for a key, and the versions that it covers.
 #[derive(Clone, Default)]
-struct Known {
+struct KeyContext {
     context: Bytes,
     covers: Vec<Version>,
 }
 
 struct Session {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     number: u32,
     rng: Rng,
     /// Open connections, by node index.
-    ways: BTreeMap<usize, Way>,
-    known: BTreeMap<String, Known>,
+    connections: BTreeMap<usize, Transport>,
+    contexts: BTreeMap<String, KeyContext>,
 }
 
 /// A failed attempt.
-struct Failed {
-    why: String,
+struct AttemptError {
+    reason: String,
     /// Whether the write may have been stored despite the error.
-    in_doubt: bool,
+    is_indeterminate: bool,
 }
 
 impl Session {
-    fn new(shared: Arc<Shared>, number: u32) -> Self {
+    fn new(shared: Arc<SharedState>, number: u32) -> Self {
         // Scramble the seed, so that one session does not repeat another's sequence at an offset.
         let rng = Rng::new(Rng::new(shared.options.seed ^ (u64::from(number) << 32)).bits());
-        Self { shared, number, rng, ways: BTreeMap::new(), known: BTreeMap::new() }
+        Self { shared, number, rng, connections: BTreeMap::new(), contexts: BTreeMap::new() }
     }
 
     async fn run(mut self) {
@@ -243,14 +250,14 @@ impl Session {
             options.per_second.map(|rate| Duration::from_secs(1) * options.sessions / rate.max(1));
         while !self.shared.stop.load(Ordering::Relaxed) {
             let began = Instant::now();
-            let (key, action, known) = self.choose();
-            let Some(ok) = self.operate(&key, action, known, None).await else {
+            let (key, action, known) = self.choose_operation();
+            let Some(ok) = self.run_operation(&key, action, known, None).await else {
                 return; // the history is full
             };
             let factor =
-                if self.shared.is_hurried.load(Ordering::Relaxed) { HURRY_FACTOR } else { 1 };
+                if self.shared.is_boosted.load(Ordering::Relaxed) { BOOST_FACTOR } else { 1 };
             let pause = pause.map(|pause| pause / factor);
-            let rest = if ok { Duration::ZERO } else { REST };
+            let rest = if ok { Duration::ZERO } else { FAILURE_BACKOFF };
             let pause = pause.map_or(rest, |pause| pause.saturating_sub(began.elapsed()).max(rest));
             tokio::time::sleep(pause).await;
         }
@@ -258,10 +265,13 @@ impl Session {
 
     async fn read_all(mut self, n: u32) {
         for key in (0..self.shared.options.keys).map(key_name) {
-            let until = Instant::now() + FINAL_PATIENCE;
+            let until = Instant::now() + FINAL_READ_TIMEOUT;
             loop {
-                match self.operate(&key, Action::Final, Known::default(), Some(n)).await {
-                    Some(false) if Instant::now() < until => tokio::time::sleep(REST).await,
+                match self.run_operation(&key, Action::Final, KeyContext::default(), Some(n)).await
+                {
+                    Some(false) if Instant::now() < until => {
+                        tokio::time::sleep(FAILURE_BACKOFF).await
+                    }
                     _ => break,
                 }
             }
@@ -269,19 +279,19 @@ impl Session {
     }
 
     /// Chooses the next operation and the context to send with it.
-    fn choose(&mut self) -> (String, Action, Known) {
-        let Options { keys, get_percent, delete_percent, blind_percent, seed, .. } =
+    fn choose_operation(&mut self) -> (String, Action, KeyContext) {
+        let LoadOptions { keys, get_percent, delete_percent, blind_percent, seed, .. } =
             self.shared.options;
         let key = key_name(self.rng.below(keys));
         // Always draw all three numbers, so that one result does not shift later choices.
         let [get, delete, blind] =
             [get_percent, delete_percent, blind_percent].map(|percent| self.rng.percent(percent));
-        let known = self.known.get(&key).cloned().unwrap_or_default();
+        let known = self.contexts.get(&key).cloned().unwrap_or_default();
         if get || (delete && known.context.is_empty()) {
-            return (key, Action::Get, Known::default());
+            return (key, Action::Get, KeyContext::default());
         }
-        let known = if blind && !delete { Known::default() } else { known };
-        let (covers, context) = (known.covers.clone(), name_of(&known.context));
+        let known = if blind && !delete { KeyContext::default() } else { known };
+        let (covers, context) = (known.covers.clone(), context_id(&known.context));
         let action = match delete {
             true => Action::Delete { covers, context },
             false => {
@@ -294,28 +304,32 @@ impl Session {
 
     /// Runs and records one operation. Returns whether it succeeded, or `None` if the history is
     /// full.
-    async fn operate(
+    async fn run_operation(
         &mut self,
         key: &str,
         action: Action,
-        known: Known,
+        known: KeyContext,
         r: Option<u32>,
     ) -> Option<bool> {
         let shared = Arc::clone(&self.shared);
         let mut request = self.request(key, &action, known.context.clone(), r);
         let id = shared.recorder.invoke(self.number, key, action.clone())?;
-        let (nodes, outcome) = self.try_in_turn(&mut request).await;
+        let (nodes, outcome) = self.send_with_retries(&mut request).await;
         let outcome = match outcome {
             Ok(reply) => {
-                let (answer, now_known) = learn(&shared.options, &action, known, reply);
-                self.known.insert(key.to_owned(), now_known);
+                let (answer, now_known) = apply_reply(&shared.options, &action, known, reply);
+                self.contexts.insert(key.to_owned(), now_known);
                 Outcome::Ok(answer)
             }
-            Err(Failed { why, in_doubt: true }) => Outcome::Indeterminate(why),
-            Err(Failed { why, in_doubt: false }) => Outcome::DefiniteFail(why),
+            Err(AttemptError { reason: why, is_indeterminate: true }) => {
+                Outcome::Indeterminate(why)
+            }
+            Err(AttemptError { reason: why, is_indeterminate: false }) => {
+                Outcome::DefiniteFail(why)
+            }
         };
         let ok = matches!(outcome, Outcome::Ok(_));
-        shared.recorder.end(id, nodes, outcome);
+        shared.recorder.complete(id, nodes, outcome);
         Some(ok)
     }
 
@@ -329,7 +343,7 @@ impl Session {
                 Request::Get(GetRequest { keyspace, key, r, ..Default::default() })
             }
             Action::Put { value, .. } => {
-                let value = value_of(value, options.value_bytes).into();
+                let value = make_value(value, options.value_bytes).into();
                 let rest = PutRequest::default();
                 Request::Put(PutRequest { keyspace, key, value, context, request_id, ..rest })
             }
@@ -342,31 +356,35 @@ impl Session {
 
     /// Tries nodes in turn until one succeeds. The failure is indeterminate if any attempt was. A
     /// failed connect does not count as an attempt, because no request was sent.
-    async fn try_in_turn(&mut self, request: &mut Request) -> (Vec<String>, Result<Reply, Failed>) {
-        let Options { tries, deadline, .. } = self.shared.options;
+    async fn send_with_retries(
+        &mut self,
+        request: &mut Request,
+    ) -> (Vec<String>, Result<Reply, AttemptError>) {
+        let LoadOptions { tries, deadline, .. } = self.shared.options;
         let (count, until) = (self.shared.nodes.len(), Instant::now() + deadline);
         let first = self.rng.below(count);
-        let (mut asked, mut failed) = (Vec::new(), Failed { why: String::new(), in_doubt: false });
+        let (mut asked, mut failed) =
+            (Vec::new(), AttemptError { reason: String::new(), is_indeterminate: false });
         let mut left = tries;
         for turn in 0..count.max(tries as usize) {
             let node = (first + turn) % count;
-            let patience = until.saturating_duration_since(Instant::now()) / left;
-            let tried = match self.connected(node, patience).await {
-                Ok(way) => {
-                    let tried = self.try_on(node, way, request, patience).await;
-                    if !tried.as_ref().is_err_and(Failed::is_refused_by_the_system) {
+            let attempt_timeout = until.saturating_duration_since(Instant::now()) / left;
+            let tried = match self.connect(node, attempt_timeout).await {
+                Ok(transport) => {
+                    let tried = self.send_attempt(node, transport, request, attempt_timeout).await;
+                    if !tried.as_ref().is_err_and(AttemptError::is_connection_refused) {
                         asked.push(self.shared.nodes[node].0.clone());
                         left -= 1;
                     }
                     tried
                 }
-                Err(why) => Err(Failed { why, in_doubt: false }),
+                Err(why) => Err(AttemptError { reason: why, is_indeterminate: false }),
             };
             match tried {
                 Ok(reply) => return (asked, Ok(reply)),
-                Err(Failed { why, in_doubt }) => {
-                    failed.in_doubt |= in_doubt;
-                    failed.why += &format!("{}: {why}; ", self.shared.nodes[node].0);
+                Err(AttemptError { reason: why, is_indeterminate: in_doubt }) => {
+                    failed.is_indeterminate |= in_doubt;
+                    failed.reason += &format!("{}: {why}; ", self.shared.nodes[node].0);
                 }
             }
             if left == 0 {
@@ -376,75 +394,84 @@ impl Session {
         (asked, Err(failed))
     }
 
-    async fn connected(&mut self, node: usize, patience: Duration) -> Result<Way, String> {
-        if let Some(way) = self.ways.remove(&node) {
-            return Ok(way);
-        }
-        let (address, options) = (&self.shared.nodes[node].1, &self.shared.options);
-        let by_http = self.number < options.by_http;
-        let way = Way::open(address, by_http, &options.dial, patience).await?;
-        let in_batches = options.in_batches && self.number % 2 == 1;
-        Ok(if in_batches { way.in_batches() } else { way })
-    }
-
-    async fn try_on(
+    async fn connect(
         &mut self,
         node: usize,
-        mut way: Way,
+        attempt_timeout: Duration,
+    ) -> Result<Transport, String> {
+        if let Some(transport) = self.connections.remove(&node) {
+            return Ok(transport);
+        }
+        let (address, options) = (&self.shared.nodes[node].1, &self.shared.options);
+        let by_http = self.number < options.http_sessions;
+        let transport = Transport::open(address, by_http, &options.dial, attempt_timeout).await?;
+        let in_batches = options.in_batches && self.number % 2 == 1;
+        Ok(if in_batches { transport.into_batched() } else { transport })
+    }
+
+    async fn send_attempt(
+        &mut self,
+        node: usize,
+        mut transport: Transport,
         request: &mut Request,
-        patience: Duration,
-    ) -> Result<Reply, Failed> {
-        let until = tokio::time::Instant::now() + patience;
+        attempt_timeout: Duration,
+    ) -> Result<Reply, AttemptError> {
+        let until = tokio::time::Instant::now() + attempt_timeout;
         let left = until.saturating_duration_since(tokio::time::Instant::now());
-        request.give(left - left / WAY_BACK);
-        match tokio::time::timeout_at(until, way.send(request)).await {
+        request.set_timeout(left - left / RESPONSE_MARGIN_DIVISOR);
+        match tokio::time::timeout_at(until, transport.send(request)).await {
             Ok(Ok(reply)) => {
-                self.ways.insert(node, way);
+                self.connections.insert(node, transport);
                 Ok(reply)
             }
             Ok(Err(status)) => {
-                let told = detail(&status);
-                if told.is_some() {
-                    self.ways.insert(node, way); // without an error detail the transport failed, so reconnect
+                let reported = detail(&status);
+                if reported.is_some() {
+                    self.connections.insert(node, transport); // without an error detail the transport failed, so reconnect
                 }
-                Err(Failed {
-                    why: status.message().to_owned(),
-                    in_doubt: request.is_write() && !is_not_applied(told.as_ref()),
+                Err(AttemptError {
+                    reason: status.message().to_owned(),
+                    is_indeterminate: request.is_write() && !is_not_applied(reported.as_ref()),
                 })
             }
             Err(_) => {
-                let why = format!("no response within {} ms", patience.as_millis());
-                Err(Failed { why, in_doubt: request.is_write() })
+                let why = format!("no response within {} ms", attempt_timeout.as_millis());
+                Err(AttemptError { reason: why, is_indeterminate: request.is_write() })
             }
         }
     }
 }
 
-impl Failed {
+impl AttemptError {
     /// Returns whether an earlier connection was lost and the reconnect was refused.
-    fn is_refused_by_the_system(&self) -> bool {
-        self.why == "Connection refused"
+    fn is_connection_refused(&self) -> bool {
+        self.reason == "Connection refused"
     }
 }
 
 /// Returns whether the node reported that nothing was stored or sent. After any other error, the
 /// write may have been applied.
-fn is_not_applied(told: Option<&v1::ErrorDetail>) -> bool {
-    told.is_some_and(|detail| detail.outcome() == v1::Outcome::NotApplied)
+fn is_not_applied(reported: Option<&v1::ErrorDetail>) -> bool {
+    reported.is_some_and(|detail| detail.outcome() == v1::Outcome::NotApplied)
 }
 
 /// Converts a reply into a history entry and the session's new context for the key.
-fn learn(options: &Options, action: &Action, sent: Known, reply: Reply) -> (Answer, Known) {
+fn apply_reply(
+    options: &LoadOptions,
+    action: &Action,
+    sent: KeyContext,
+    reply: Reply,
+) -> (OpResponse, KeyContext) {
     match reply {
         Reply::Get(reply) => {
             let versions = reply.siblings.iter().map(|sibling| {
-                let value = name_in(&sibling.value, options.value_bytes);
+                let value = parse_value_name(&sibling.value, options.value_bytes);
                 Version { value, dot: dot(sibling.dot) }
             });
             let versions: Vec<Version> = versions.collect();
-            let context = name_of(&reply.context);
-            let known = Known { context: reply.context, covers: versions.clone() };
-            (Answer { versions, dot: None, context }, known)
+            let context = context_id(&reply.context);
+            let known = KeyContext { context: reply.context, covers: versions.clone() };
+            (OpResponse { versions, dot: None, context }, known)
         }
         Reply::Write(reply) => {
             let dot = dot(reply.dot);
@@ -453,9 +480,9 @@ fn learn(options: &Options, action: &Action, sent: Known, reply: Reply) -> (Answ
                 Action::Put { value, .. } => vec![Version { value: value.clone(), dot }],
                 _ => sent.covers,
             };
-            let context = name_of(&reply.context);
-            let answer = Answer { versions: Vec::new(), dot: Some(dot), context };
-            (answer, Known { context: reply.context, covers })
+            let context = context_id(&reply.context);
+            let answer = OpResponse { versions: Vec::new(), dot: Some(dot), context };
+            (answer, KeyContext { context: reply.context, covers })
         }
     }
 }
@@ -470,14 +497,14 @@ fn key_name(key: usize) -> String {
 }
 
 /// Returns a short identifier for a context: its last eight bytes, in hex.
-fn name_of(context: &Bytes) -> String {
+fn context_id(context: &Bytes) -> String {
     let seal = &context[context.len().saturating_sub(8)..];
     proto::format::hex(seal)
 }
 
 /// Generates the bytes of the value with this name. Half of the values are incompressible, so that
 /// the load exercises the storage paths for both large and small values.
-fn value_of(name: &str, bytes: usize) -> Vec<u8> {
+fn make_value(name: &str, bytes: usize) -> Vec<u8> {
     let mut value = name.as_bytes().to_vec();
     let mut rng =
         Rng::new(value.iter().fold(0, |sum, byte| (sum * 31 + u64::from(*byte)) % (1 << 40)));
@@ -493,10 +520,10 @@ fn value_of(name: &str, bytes: usize) -> Vec<u8> {
 }
 
 /// Returns the name encoded in a value, or a description of the bytes if they are corrupt.
-fn name_in(value: &[u8], bytes: usize) -> String {
+fn parse_value_name(value: &[u8], bytes: usize) -> String {
     let name = value.split(|byte| *byte == b'.').next().unwrap_or_default();
     match std::str::from_utf8(name) {
-        Ok(name) if value_of(name, bytes) == value => name.to_owned(),
+        Ok(name) if make_value(name, bytes) == value => name.to_owned(),
         _ => format!("corrupt {}", value.escape_ascii()),
     }
 }
@@ -507,12 +534,12 @@ fn name_in(value: &[u8], bytes: usize) -> String {
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Summary {
     /// Statistics for gets, puts, deletes and final reads.
-    pub kinds: BTreeMap<&'static str, Counts>,
+    pub kinds: BTreeMap<&'static str, OpStats>,
 }
 
 /// Statistics for one kind of operation.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Counts {
+pub struct OpStats {
     /// The number of successful operations.
     pub ok: usize,
     /// The number of operations that failed without storing anything.
@@ -520,18 +547,18 @@ pub struct Counts {
     /// The number of operations with an unknown outcome.
     pub indeterminate: usize,
     /// The error messages of the first few unsuccessful operations.
-    why: Vec<String>,
+    error_samples: Vec<String>,
     /// The sorted latencies of all operations, measured until the response or until the client gave
     /// up.
     latencies_us: Vec<u64>,
 }
 
 /// The maximum number of error messages to keep per kind of operation.
-const WHY_MAX: usize = 3;
+const ERROR_SAMPLES_MAX: usize = 3;
 
 impl Summary {
     /// Computes the statistics for a history.
-    pub fn of(history: &History) -> Self {
+    pub fn from_history(history: &History) -> Self {
         let mut summary = Self::default();
         for op in &history.ops {
             summary.kinds.entry(kind(op)).or_default().add(op);
@@ -543,12 +570,12 @@ impl Summary {
     }
 
     /// Returns the statistics for `get`, `put`, `delete` or `final` operations.
-    pub fn of_kind(&self, kind: &str) -> Counts {
+    pub fn stats_for(&self, kind: &str) -> OpStats {
         self.kinds.get(kind).cloned().unwrap_or_default()
     }
 }
 
-impl Counts {
+impl OpStats {
     fn add(&mut self, op: &Op) {
         let count = match op.outcome {
             Outcome::Ok(_) => &mut self.ok,
@@ -557,9 +584,9 @@ impl Counts {
         };
         *count += 1;
         if let Outcome::DefiniteFail(why) | Outcome::Indeterminate(why) = &op.outcome
-            && self.why.len() < WHY_MAX
+            && self.error_samples.len() < ERROR_SAMPLES_MAX
         {
-            self.why.push(why.clone());
+            self.error_samples.push(why.clone());
         }
         let took_ns = op.ended_ns.map(|ended_ns| ended_ns - op.invoked_ns);
         self.latencies_us.extend(took_ns.map(|ns| ns / 1000));
@@ -591,14 +618,14 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "kind        ok  failed  unknown   success   p50 ms   p99 ms   max ms")?;
         for (kind, counts) in &self.kinds {
-            let Counts { ok, failed, indeterminate, .. } = counts;
+            let OpStats { ok, failed, indeterminate, .. } = counts;
             let answered = counts.availability() * 100.0;
             write!(f, "{kind:<6} {ok:>7} {failed:>7} {indeterminate:>8} {answered:>8.2}%")?;
             for part in [0.5, 0.99, 1.0] {
                 write!(f, " {:>8.1}", counts.quantile_us(part) as f64 / 1e3)?;
             }
             writeln!(f)?;
-            for why in &counts.why {
+            for why in &counts.error_samples {
                 writeln!(f, "       {why}")?;
             }
         }
@@ -611,30 +638,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_known_by_its_name_and_a_damaged_one_is_not_taken_for_it() {
+    fn value_name_is_recovered_unless_the_value_is_corrupt() {
         for bytes in [0, 4, 100] {
-            assert_eq!(name_in(&value_of("w7-1", bytes), bytes), "w7-1");
+            assert_eq!(parse_value_name(&make_value("w7-1", bytes), bytes), "w7-1");
         }
-        assert_eq!(name_in(b"w7-1..", 7), "corrupt w7-1..");
-        assert_eq!(name_in(b"w7-1.x.", 7), "corrupt w7-1.x.");
-        assert_eq!(name_in(b"", 7), "corrupt ");
+        assert_eq!(parse_value_name(b"w7-1..", 7), "corrupt w7-1..");
+        assert_eq!(parse_value_name(b"w7-1.x.", 7), "corrupt w7-1.x.");
+        assert_eq!(parse_value_name(b"", 7), "corrupt ");
     }
 
     #[test]
-    fn only_not_applied_is_a_definite_fail() {
-        let told = |outcome: v1::Outcome| {
+    fn only_not_applied_is_a_definite_failure() {
+        let reported = |outcome: v1::Outcome| {
             is_not_applied(Some(&v1::ErrorDetail { outcome: outcome.into(), ..Default::default() }))
         };
-        assert!(told(v1::Outcome::NotApplied));
-        assert!(!told(v1::Outcome::Unknown) && !told(v1::Outcome::Unspecified));
+        assert!(reported(v1::Outcome::NotApplied));
+        assert!(!reported(v1::Outcome::Unknown) && !reported(v1::Outcome::Unspecified));
         assert!(!is_not_applied(None), "after a transport error, the write may have been applied");
     }
 
     #[test]
-    fn a_puts_context_covers_the_put_and_through_it_what_that_had_covered() {
+    fn context_returned_by_put_covers_that_put() {
         let version =
             |value: &str| Version { value: value.into(), dot: Dot { actor: 1, counter: 2 } };
-        let sent = Known { context: "c0".into(), covers: vec![version("w7-0")] };
+        let sent = KeyContext { context: "c0".into(), covers: vec![version("w7-0")] };
         let put = Action::Put {
             value: "w7-1".into(),
             covers: sent.covers.clone(),
@@ -644,14 +671,14 @@ mod tests {
             let dot = Some(v1::Dot { actor: 1, counter: 2 });
             Reply::Write(v1::WriteReply { context: "c1".into(), dot, ..Default::default() })
         };
-        let (answer, known) = learn(&Options::default(), &put, sent.clone(), reply());
+        let (answer, known) = apply_reply(&LoadOptions::default(), &put, sent.clone(), reply());
         assert_eq!(
             (answer.dot, &known.context[..]),
             (Some(Dot { actor: 1, counter: 2 }), &b"c1"[..])
         );
         assert_eq!(known.covers, [version("w7-1")]);
         let delete = Action::Delete { covers: sent.covers.clone(), context: String::new() };
-        let (_, known) = learn(&Options::default(), &delete, sent, reply());
+        let (_, known) = apply_reply(&LoadOptions::default(), &delete, sent, reply());
         assert_eq!(known.covers, [version("w7-0")]);
     }
 }

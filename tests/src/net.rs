@@ -9,9 +9,9 @@
 //!
 //! A test has to declare [`NETWORK`].
 
-use crate::faults::{attempt, must};
+use crate::faults::{run_checked, run_privileged};
 use crate::process::{Cluster, Node};
-use crate::requirements::{NETWORK, Unmet, linux, root, tools};
+use crate::requirements::{NETWORK, UnmetRequirement, require_linux, require_root, require_tools};
 use std::fs;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -33,19 +33,19 @@ pub struct Net {
 /// # Panics
 /// If the test panics.
 #[track_caller]
-pub fn within(test: impl FnOnce(&Net) + Send) {
+pub fn with_private_network(test: impl FnOnce(&Net) + Send) {
     NETWORK.assert_declared();
-    try_within(test).expect("failed to create a private network");
+    try_with_private_network(test).expect("failed to create a private network");
 }
 
-pub(crate) fn probe() -> Result<(), Unmet> {
-    linux()?;
-    root()?;
-    tools(&["unshare", "nft", "ip"])?;
-    try_within(|_| {})
+pub(crate) fn probe() -> Result<(), UnmetRequirement> {
+    require_linux()?;
+    require_root()?;
+    require_tools(&["unshare", "nft", "ip"])?;
+    try_with_private_network(|_| {})
 }
 
-fn try_within(test: impl FnOnce(&Net) + Send) -> Result<(), Unmet> {
+fn try_with_private_network(test: impl FnOnce(&Net) + Send) -> Result<(), UnmetRequirement> {
     // A separate thread, so that the caller stays in the original network.
     std::thread::scope(|scope| {
         let outcome = scope.spawn(|| Net::enter().map(|net| test(&net))).join();
@@ -55,13 +55,13 @@ fn try_within(test: impl FnOnce(&Net) + Send) -> Result<(), Unmet> {
 
 impl Net {
     /// Moves this thread into a new network namespace.
-    fn enter() -> Result<Self, Unmet> {
-        let holder = Holder::start()?;
+    fn enter() -> Result<Self, UnmetRequirement> {
+        let holder = NamespaceHolder::start()?;
         enter(&holder.link())?;
         drop(holder); // this thread now keeps the namespace alive
-        must(Command::new("ip").args(["link", "set", "lo", "up"]));
+        run_checked(Command::new("ip").args(["link", "set", "lo", "up"]));
         // The kernel may lack nftables support.
-        attempt(Command::new("nft").args(["add", "table", "inet", "kvd"]))?;
+        run_privileged(Command::new("nft").args(["add", "table", "inet", "kvd"]))?;
         let net = Self { rules: Mutex::new(Vec::new()) };
         net.heal();
         Ok(net)
@@ -85,23 +85,23 @@ impl Net {
 
     /// Drops all packets between nodes `a` and `b`. Nodes are given by index, where 0 is n1.
     pub fn cut(&self, a: usize, b: usize) {
-        self.add([drop_between(a, b), drop_between(b, a)]);
+        self.add([drop_rule(a, b), drop_rule(b, a)]);
     }
 
     /// Drops all packets from node `from` to node `to`. Packets from `to` still arrive, but their
     /// TCP acknowledgements are lost.
     pub fn cut_one_way(&self, from: usize, to: usize) {
-        self.add([drop_between(from, to)]);
+        self.add([drop_rule(from, to)]);
     }
 
     /// Partitions the network by dropping all packets between the two groups of nodes.
     pub fn split(&self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
-        self.add(pairs.flat_map(|(a, b)| [drop_between(a, b), drop_between(b, a)]));
+        self.add(pairs.flat_map(|(a, b)| [drop_rule(a, b), drop_rule(b, a)]));
     }
 
     /// Randomly drops the given percentage of packets between nodes.
-    pub fn lossy(&self, percent: u8) {
+    pub fn set_packet_loss(&self, percent: u8) {
         let nodes = format!("{}-{}", host(0), host(NODES_MAX - 1));
         let between = format!("ip saddr {nodes} ip daddr {nodes}");
         self.add([format!("{between} numgen random mod 100 < {percent} drop")]);
@@ -123,22 +123,22 @@ impl Net {
 
 /// Moves this thread into the network namespace that a link in `/proc` refers to.
 #[cfg(target_os = "linux")]
-fn enter(link: &str) -> Result<(), Unmet> {
+fn enter(link: &str) -> Result<(), UnmetRequirement> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use std::os::fd::AsFd;
     let link = fs::File::open(link).expect("failed to open the network namespace");
     match move_into_link_name_space(link.as_fd(), Some(LinkNameSpaceType::Network)) {
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::PERM) => {
-            Err(Unmet::because("not permitted to change the network namespace"))
+            Err(UnmetRequirement::new("not permitted to change the network namespace"))
         }
         Err(error) => panic!("failed to enter the private network: {error}"),
     }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn enter(_: &str) -> Result<(), Unmet> {
-    Err(Unmet::because("network namespaces require Linux"))
+fn enter(_: &str) -> Result<(), UnmetRequirement> {
+    Err(UnmetRequirement::because("network namespaces require Linux"))
 }
 
 /// Returns the IP address of the node with the given index.
@@ -146,7 +146,7 @@ pub fn host(position: usize) -> String {
     format!("127.0.0.{}", position + 2)
 }
 
-fn drop_between(from: usize, to: usize) -> String {
+fn drop_rule(from: usize, to: usize) -> String {
     format!("ip saddr {} ip daddr {} drop", host(from), host(to))
 }
 
@@ -168,16 +168,16 @@ fn apply(rules: &[String]) {
 }
 
 /// A process that keeps a new network namespace alive until this thread has entered it.
-struct Holder(Child);
+struct NamespaceHolder(Child);
 
-impl Holder {
-    fn start() -> Result<Self, Unmet> {
+impl NamespaceHolder {
+    fn start() -> Result<Self, UnmetRequirement> {
         let mut cat = Command::new("unshare");
         // `cat` exits when its stdin closes, so it also exits if this process is killed.
         cat.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
-        let mut holder =
-            Self(cat.stderr(Stdio::piped()).spawn().expect("failed to start unshare"));
-        let ours = fs::read_link("/proc/self/ns/net").expect("failed to read the current network namespace");
+        let mut holder = Self(cat.stderr(Stdio::piped()).spawn().expect("failed to start unshare"));
+        let ours = fs::read_link("/proc/self/ns/net")
+            .expect("failed to read the current network namespace");
         let entered = crate::eventually("a private network", || {
             if holder.0.try_wait().expect("failed to poll the child process").is_some() {
                 return Some(false);
@@ -191,7 +191,7 @@ impl Holder {
         let mut stderr = holder.0.stderr.take().expect("stderr is piped");
         let _ = std::io::Read::read_to_string(&mut stderr, &mut why); // best effort
         assert!(why.contains("not permitted"), "unshare exited: {why}");
-        Err(Unmet::because(why.trim()))
+        Err(UnmetRequirement::new(why.trim()))
     }
 
     fn link(&self) -> String {
@@ -199,7 +199,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for NamespaceHolder {
     fn drop(&mut self) {
         let _ = self.0.kill(); // the process may already have exited
         let _ = self.0.wait();

@@ -14,27 +14,27 @@ pub struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     /// The intermediate certificates between this CA's leaves and the trusted root, in PEM form.
-    between: String,
+    chain_pem: String,
 }
 
 /// The parameters of a certificate to issue. The constructors produce currently valid certificates.
 #[derive(Clone)]
-pub struct Leaf {
+pub struct CertSpec {
     /// The common name.
     pub name: String,
     /// The subject alternative names.
     pub names: Vec<String>,
     /// The start of the validity period.
-    pub from: SystemTime,
+    pub not_before: SystemTime,
     /// The end of the validity period.
-    pub until: SystemTime,
+    pub not_after: SystemTime,
     /// The extendedKeyUsage purposes. If empty, the extension is omitted and any use is allowed.
     pub purposes: Vec<ExtendedKeyUsagePurpose>,
     /// Whether this is a CA certificate.
     pub is_ca: bool,
 }
 
-impl Leaf {
+impl CertSpec {
     /// Returns the parameters of a node certificate.
     pub fn node(name: &str) -> Self {
         let names = [NODE_NAME, name, "localhost", "127.0.0.1"];
@@ -48,18 +48,19 @@ impl Leaf {
         Self {
             name: name.into(),
             names: Vec::new(),
-            from: now - hour,
-            until: now + hour,
+            not_before: now - hour,
+            not_after: now + hour,
             purposes: Vec::new(),
             is_ca: false,
         }
     }
 
     fn params(&self) -> CertificateParams {
-        let mut params = CertificateParams::new(self.names.clone()).expect("invalid subject alternative name");
+        let mut params =
+            CertificateParams::new(self.names.clone()).expect("invalid subject alternative name");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, self.name.as_str());
-        (params.not_before, params.not_after) = (self.from.into(), self.until.into());
+        (params.not_before, params.not_after) = (self.not_before.into(), self.not_after.into());
         params.extended_key_usages.clone_from(&self.purposes);
         if self.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -71,23 +72,25 @@ impl Leaf {
 impl Ca {
     /// Creates a self-signed root CA.
     pub fn new(name: &str) -> Self {
-        let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
+        let mut params =
+            CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("failed to generate a key");
         let pem = params.self_signed(&key).expect("failed to sign the certificate").pem();
-        Self { issuer: Issuer::new(params, key), pem, between: String::new() }
+        Self { issuer: Issuer::new(params, key), pem, chain_pem: String::new() }
     }
 
     /// Creates an intermediate CA signed by this one. The certificate files that it issues include
     /// the chain.
-    pub fn below(&self, leaf: &Leaf) -> Self {
-        let params = Leaf { is_ca: true, ..leaf.clone() }.params();
+    pub fn intermediate(&self, leaf: &CertSpec) -> Self {
+        let params = CertSpec { is_ca: true, ..leaf.clone() }.params();
         let key = KeyPair::generate().expect("failed to generate a key");
-        let pem = params.signed_by(&key, &self.issuer).expect("failed to sign the certificate").pem();
-        let between = pem.clone() + &self.between;
-        Self { issuer: Issuer::new(params, key), pem, between }
+        let pem =
+            params.signed_by(&key, &self.issuer).expect("failed to sign the certificate").pem();
+        let between = pem.clone() + &self.chain_pem;
+        Self { issuer: Issuer::new(params, key), pem, chain_pem: between }
     }
 
     /// Returns the CA's certificate in PEM form.
@@ -96,19 +99,20 @@ impl Ca {
     }
 
     /// Issues a certificate and writes `FILE.pem` and `FILE-key.pem` to `dir`.
-    pub fn sign(&self, dir: &Path, file: &str, leaf: &Leaf) -> (PathBuf, PathBuf) {
+    pub fn sign(&self, dir: &Path, file: &str, leaf: &CertSpec) -> (PathBuf, PathBuf) {
         let pair = KeyPair::generate().expect("failed to generate a key");
-        let made = leaf.params().signed_by(&pair, &self.issuer).expect("failed to sign the certificate");
+        let made =
+            leaf.params().signed_by(&pair, &self.issuer).expect("failed to sign the certificate");
         let cert = dir.join(format!("{file}.pem"));
         let key = dir.join(format!("{file}-key.pem"));
-        put(&cert, &(made.pem() + &self.between));
-        put(&key, &pair.serialize_pem());
+        write_atomically(&cert, &(made.pem() + &self.chain_pem));
+        write_atomically(&key, &pair.serialize_pem());
         (cert, key)
     }
 }
 
 /// Replaces a file atomically, so that a concurrent reader sees either the old or the new contents.
-pub fn put(path: &Path, text: &str) {
+pub fn write_atomically(path: &Path, text: &str) {
     let beside = path.with_extension("new");
     fs::write(&beside, text).expect("failed to write the temporary file");
     fs::rename(&beside, path).expect("failed to rename the temporary file");

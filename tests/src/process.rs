@@ -25,8 +25,9 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the binary is not built. `cargo test --workspace` builds them all.
 pub fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to locate the test executable");
-    let beside = test.parent().and_then(Path::parent).expect("tests are in target/PROFILE/deps");
-    let path = beside.join(name);
+    let profile_dir =
+        test.parent().and_then(Path::parent).expect("tests are in target/PROFILE/deps");
+    let path = profile_dir.join(name);
     assert!(path.exists(), "{} is not built: run cargo test --workspace", path.display());
     path
 }
@@ -77,11 +78,13 @@ impl Node {
     }
 
     /// Enables TLS, using the certificate in `certs` that is named after the node.
-    pub fn secure(&mut self, certs: &Path) {
+    pub fn enable_tls(&mut self, certs: &Path) {
         let own = client_files(certs, &self.name);
         self.env.retain(|(name, _)| !name.starts_with("KVD_TLS_"));
         let files = [("KVD_TLS_CA", own.ca), ("KVD_TLS_CERT", own.cert), ("KVD_TLS_KEY", own.key)];
-        let path = |file: Option<PathBuf>| file.expect("the CA, certificate and key are all set").display().to_string();
+        let path = |file: Option<PathBuf>| {
+            file.expect("the CA, certificate and key are all set").display().to_string()
+        };
         self.env.extend(files.map(|(name, file)| (name, path(file))));
     }
 
@@ -102,24 +105,32 @@ impl Node {
     /// Starts the process and waits until it has opened its store and accepts connections. Returns
     /// false if it exits instead.
     pub fn try_start(&mut self) -> bool {
-        let told = self.log().len();
+        let log_offset = self.log().len();
         self.spawn();
         eventually(&format!("{} to accept connections", self.name), || {
-            if self.has_ended().is_some() {
+            if self.exit_status().is_some() {
                 self.is_exit_expected = true;
                 return Some(false);
             }
             // The node binds its port before it opens its store.
-            let is_open = reports_listening(&self.log()[told..]);
+            let is_open = reports_listening(&self.log()[log_offset..]);
             (is_open && std::net::TcpStream::connect(&self.address).is_ok()).then_some(true)
         })
     }
 
     fn spawn(&mut self) {
-        assert!(self.child.is_none() || self.has_ended().is_some(), "{} is already running", self.name);
-        self.note_exit();
+        assert!(
+            self.child.is_none() || self.exit_status().is_some(),
+            "{} is already running",
+            self.name
+        );
+        self.record_exit();
         self.is_exit_expected = false;
-        let log = File::options().create(true).append(true).open(&self.log).expect("failed to open the log file");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .expect("failed to open the log file");
         let child = Command::new(self.program.clone().unwrap_or_else(|| binary("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
             .arg("--data-dir")
@@ -136,7 +147,7 @@ impl Node {
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        self.note_exit();
+        self.record_exit();
         if let Some(mut child) = self.child.take() {
             child.kill().expect("failed to kill the node");
             child.wait().expect("failed to wait for the killed node");
@@ -145,10 +156,12 @@ impl Node {
 
     /// Sends SIGTERM and returns the exit status.
     pub fn stop(&mut self) -> ExitStatus {
-        self.note_exit();
+        self.record_exit();
         self.signal(Signal::TERM);
         let mut child = self.child.take().expect("the node is running");
-        eventually(&format!("{} to stop", self.name), || child.try_wait().expect("failed to poll the node"))
+        eventually(&format!("{} to stop", self.name), || {
+            child.try_wait().expect("failed to poll the node")
+        })
     }
 
     /// Sends a signal.
@@ -158,14 +171,14 @@ impl Node {
     }
 
     /// Returns the exit status if the process has exited.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().expect("failed to poll the node")
     }
 
     /// Waits for the process to exit on its own.
-    pub fn wait_for_end(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         self.is_exit_expected = true;
-        eventually(&format!("{} to exit", self.name), || self.has_ended())
+        eventually(&format!("{} to exit", self.name), || self.exit_status())
     }
 
     /// Returns the process ID.
@@ -180,7 +193,7 @@ impl Node {
 
     /// Describes a panic or an exit that the test did not expect, in any run of this node.
     pub fn failure(&mut self) -> Option<String> {
-        self.note_exit();
+        self.record_exit();
         let log = self.log();
         let panic = log.lines().find(|line| line.contains("panicked")).map(str::to_owned);
         let exit = self.unexpected_exit.map(|status| format!("exited unexpectedly ({status})"));
@@ -189,8 +202,9 @@ impl Node {
 
     /// Records an unexpected exit. A successful exit is not unexpected, because a node exits on its
     /// own when it is removed from its cluster.
-    fn note_exit(&mut self) {
-        let failed = self.has_ended().filter(|status| !status.success() && !self.is_exit_expected);
+    fn record_exit(&mut self) {
+        let failed =
+            self.exit_status().filter(|status| !status.success() && !self.is_exit_expected);
         self.unexpected_exit = self.unexpected_exit.or(failed);
     }
 }
@@ -237,8 +251,8 @@ impl Cluster {
     }
 
     /// Like [`Self::start_with`], but enables TLS with certificates from `kvd certs dev`.
-    pub fn secured_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
-        Self::secured_blank_with(count, prepare).init()
+    pub fn start_tls_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
+        Self::blank_tls_with(count, prepare).init()
     }
 
     /// Forms a cluster from the running nodes.
@@ -247,7 +261,7 @@ impl Cluster {
         let members: Vec<String> =
             cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();
         let init = cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]);
-        let done = run(init.args_of(&members));
+        let done = run(init.with_args(&members));
         assert!(done.status.success(), "{}", text(&done.stderr));
         cluster
     }
@@ -260,22 +274,22 @@ impl Cluster {
     /// Like [`Self::blank`], but calls `prepare` on each node before its first start.
     pub fn blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        Self::blank_in(dir, ClientFiles::default(), count, prepare)
+        Self::start_blank_in(dir, ClientFiles::default(), count, prepare)
     }
 
     /// Like [`Self::blank_with`], but enables TLS with certificates from `kvd certs dev`.
-    pub fn secured_blank_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
+    pub fn blank_tls_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let certs = dir.path().join("certs");
         make_certs(&certs, count, &["admin"]);
         let files = client_files(&certs, "admin");
-        Self::blank_in(dir, files, count, |node| {
-            node.secure(&certs);
+        Self::start_blank_in(dir, files, count, |node| {
+            node.enable_tls(&certs);
             prepare(node);
         })
     }
 
-    fn blank_in(
+    fn start_blank_in(
         dir: tempfile::TempDir,
         files: ClientFiles,
         count: usize,
@@ -286,7 +300,12 @@ impl Cluster {
         nodes.iter_mut().for_each(prepare);
         start_all(&mut nodes);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        Self { nodes, files, dir: Some(dir), runtime: runtime.expect("failed to create the runtime") }
+        Self {
+            nodes,
+            files,
+            dir: Some(dir),
+            runtime: runtime.expect("failed to create the runtime"),
+        }
     }
 
     /// Returns the directory that holds the cluster's data and logs.
@@ -297,12 +316,12 @@ impl Cluster {
     /// Builds a `kvctl ARGS` command with all nodes as endpoints, starting with n1.
     pub fn kvctl(&self, args: &[&str]) -> Kvctl {
         let all: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
-        Kvctl::new(self.dir(), &all.join(","), args).secured_by(&self.files)
+        Kvctl::new(self.dir(), &all.join(","), args).with_tls(&self.files)
     }
 
     /// Builds a `kvctl ARGS` command with node `position` as its only endpoint.
     pub fn kvctl_via(&self, position: usize, args: &[&str]) -> Kvctl {
-        Kvctl::new(self.dir(), &self.nodes[position].address, args).secured_by(&self.files)
+        Kvctl::new(self.dir(), &self.nodes[position].address, args).with_tls(&self.files)
     }
 
     /// Runs a future to completion on the cluster's runtime.
@@ -312,7 +331,10 @@ impl Cluster {
 
     /// Returns the connection settings for clients.
     pub fn dial(&self) -> Dial {
-        Dial { tls: ClientTls::load(&self.files).expect("failed to load the client TLS files"), from: None }
+        Dial {
+            tls: ClientTls::load(&self.files).expect("failed to load the client TLS files"),
+            from: None,
+        }
     }
 
     /// Returns a client connected to node `position`.
@@ -350,7 +372,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If any peer connection uses gRPC.
-    pub fn is_linked_without_grpc(&self) {
+    pub fn assert_no_grpc_links(&self) {
         for node in &self.nodes {
             let log = node.log();
             // Earlier releases log the second wording.
@@ -361,8 +383,8 @@ impl Cluster {
     }
 
     /// Reads node `on`'s local copy of a key in the `default` keyspace, through node `via`.
-    pub fn copy(&self, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
-        self.copy_in("default", via, on, key)
+    pub fn read_copy(&self, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
+        self.read_copy_in("default", via, on, key)
     }
 
     /// Reads node `on`'s local copy of a key in `keyspace`, through node `via`. Retries while `on`
@@ -370,7 +392,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If the request fails for any other reason.
-    pub fn copy_in(&self, keyspace: &str, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
+    pub fn read_copy_in(&self, keyspace: &str, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
         let (node, keyspace) = (on.into(), keyspace.into());
         let request = ReadCopyRequest { node, keyspace, key: key.to_vec().into() };
         let client = self.client(via);
@@ -379,7 +401,8 @@ impl Cluster {
             let reply = self.block_on(async { client.admin().read_copy(request).await });
             let reply = reply.map(tonic::Response::into_inner);
             let code = reply.as_ref().err().and_then(detail).map(|detail| detail.code());
-            (code != Some(ErrorCode::NodeUnreachable)).then(|| reply.expect("failed to read the copy"))
+            (code != Some(ErrorCode::NodeUnreachable))
+                .then(|| reply.expect("failed to read the copy"))
         })
     }
 }
@@ -425,7 +448,7 @@ impl Kvctl {
     }
 
     /// Sets the TLS files that kvctl uses.
-    pub fn secured_by(mut self, files: &ClientFiles) -> Self {
+    pub fn with_tls(mut self, files: &ClientFiles) -> Self {
         for (name, file) in [("CA", &files.ca), ("CERT", &files.cert), ("KEY", &files.key)] {
             let name = format!("KVCTL_TLS_{name}");
             match file {
@@ -437,7 +460,7 @@ impl Kvctl {
     }
 
     /// Appends arguments.
-    pub fn args_of(mut self, args: &[String]) -> Self {
+    pub fn with_args(mut self, args: &[String]) -> Self {
         self.command.args(args);
         self
     }
@@ -450,7 +473,7 @@ impl Kvctl {
 }
 
 /// Starts kvctl in the background, with its standard streams connected to `/dev/null`.
-pub fn begin(mut kvctl: Kvctl) -> Child {
+pub fn spawn_kvctl(mut kvctl: Kvctl) -> Child {
     let nothing = Stdio::null;
     let command = kvctl.command.stdin(nothing()).stdout(nothing()).stderr(nothing());
     command.spawn().expect("failed to start kvctl")
@@ -473,7 +496,7 @@ pub fn run(kvctl: Kvctl) -> Output {
 ///
 /// # Panics
 /// If the command fails.
-pub fn ok(kvctl: Kvctl) -> Vec<u8> {
+pub fn run_ok(kvctl: Kvctl) -> Vec<u8> {
     let output = run(kvctl);
     assert!(output.status.success(), "{}: {}", output.status, text(&output.stderr));
     output.stdout
@@ -523,8 +546,9 @@ pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
 ///
 /// # Panics
 /// If the node's name is not `n` followed by a number.
-pub fn own_address(node: &mut Node) {
-    let number: u8 = node.name.trim_start_matches('n').parse().expect("the node name is n followed by a number");
+pub fn assign_own_address(node: &mut Node) {
+    let number: u8 =
+        node.name.trim_start_matches('n').parse().expect("the node name is n followed by a number");
     node.address = node.address.replacen("127.0.0.1:", &format!("127.0.0.{}:", number + 1), 1);
 }
 

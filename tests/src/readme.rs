@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_the_commands_of_console_blocks() {
+    fn steps_are_parsed_from_console_blocks() {
         let text = "words\n```console\n$ one\nout\n$ two\n```\n```sh\n$ not\n```\n";
         let found = steps(text);
         assert_eq!(found.len(), 2);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_stand_for_parts_of_a_line_and_for_lines() {
+    fn wildcards_match_substrings_and_whole_lines() {
         let is = |expected: &[&str], printed: &[&str]| {
             let expected: Vec<String> = expected.iter().map(|line| (*line).to_owned()).collect();
             matches(&expected, printed)

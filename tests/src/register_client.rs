@@ -1,7 +1,7 @@
 //! A client that sends random operations to a linearizable keyspace and records them for
 //! [`crate::check::linearizability`].
 
-use crate::check::linearizability::{Found, Step};
+use crate::check::linearizability::{Observation, Step};
 use crate::process::text;
 use crate::rng::Rng;
 use bytes::Bytes;
@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 /// # Panics
 /// If a read returns a value that these clients cannot have written.
 pub async fn run_client(
-    (who, keys): (u64, usize),
+    (client_id, keys): (u64, usize),
     (dial, nodes): (Dial, Vec<String>),
     mut rng: Rng,
     began: Instant,
-    (is_over, done): (&AtomicBool, &AtomicU64),
+    (should_stop, done): (&AtomicBool, &AtomicU64),
 ) -> Vec<(usize, Step)> {
     let mut clients: Vec<Option<Client>> = nodes.iter().map(|_| None).collect();
-    let (mut steps, mut number) = (Vec::new(), who << 32);
+    let (mut steps, mut number) = (Vec::new(), client_id << 32);
     // The last value read from each key, and its context.
     let mut seen: Vec<Option<(u64, Bytes)>> = vec![None; keys];
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(2)).await;
         let (at, key) = (rng.below(nodes.len()), rng.below(keys));
         if clients[at].is_none() {
@@ -38,36 +38,47 @@ pub async fn run_client(
         done.fetch_add(1, Ordering::Relaxed);
         let (keyspace, name, timeout_ms) = ("locks".to_owned(), format!("any-{key}"), 1000);
         let asked = began.elapsed().as_nanos() as u64;
-        let what = rng.below(8);
-        if what < 4 {
-            let key_of_it = name.into();
-            let get = GetRequest { keyspace, key: key_of_it, timeout_ms, ..GetRequest::default() };
+        let choice = rng.below(8);
+        if choice < 4 {
+            let key_bytes = name.into();
+            let get = GetRequest { keyspace, key: key_bytes, timeout_ms, ..GetRequest::default() };
             let Ok(reply) = kv.get(get).await else {
                 clients[at] = None;
                 continue;
             };
             let (answered, reply) = (Some(began.elapsed().as_nanos() as u64), reply.into_inner());
-            let state = reply.siblings.first().map(|it| text(&it.value).parse().expect("the value is a number"));
+            let state = reply
+                .siblings
+                .first()
+                .map(|it| text(&it.value).parse().expect("the value is a number"));
             seen[key] = state.map(|state| (state, reply.context));
-            steps.push((key, Step { asked, answered, found: Found::This(state), left: None }));
+            steps.push((
+                key,
+                Step {
+                    invoked_at: asked,
+                    completed_at: answered,
+                    observed: Observation::Exactly(state),
+                    written: None,
+                },
+            ));
             continue;
         }
         // Choose the precondition and the state that it requires.
-        let (only_if, context, wanted) = match (what, &seen[key]) {
+        let (only_if, context, required_state) = match (choice, &seen[key]) {
             (5, _) => (OnlyIf::Absent, Bytes::new(), Some(None)),
             (6, Some((value, context))) => (OnlyIf::Unchanged, context.clone(), Some(Some(*value))),
             _ => (OnlyIf::Unspecified, Bytes::new(), None),
         };
-        let (key_of_it, only_if) = (name.into(), only_if.into());
-        let (outcome, left) = if what == 7 {
+        let (key_bytes, only_if) = (name.into(), only_if.into());
+        let (outcome, left) = if choice == 7 {
             let delete =
-                DeleteRequest { keyspace, key: key_of_it, timeout_ms, ..Default::default() };
+                DeleteRequest { keyspace, key: key_bytes, timeout_ms, ..Default::default() };
             (kv.delete(delete).await, None)
         } else {
             let value = number.to_string().into();
             let put = PutRequest {
                 keyspace,
-                key: key_of_it,
+                key: key_bytes,
                 value,
                 context,
                 only_if,
@@ -76,21 +87,39 @@ pub async fn run_client(
             };
             (kv.put(put).await, Some(number))
         };
-        let found = wanted.map_or(Found::Whatever, Found::This);
+        let found = required_state.map_or(Observation::Any, Observation::Exactly);
         let answered = Some(began.elapsed().as_nanos() as u64);
         let step = match outcome {
-            Ok(_) => Step { asked, answered, found, left: Some(left) },
+            Ok(_) => Step {
+                invoked_at: asked,
+                completed_at: answered,
+                observed: found,
+                written: Some(left),
+            },
             Err(status) => {
                 let detail = proto::error::detail(&status);
                 match detail.map(|detail| (detail.code(), detail.outcome())) {
                     Some((ErrorCode::ConditionFailed, _)) => {
-                        let found = Found::Not(wanted.expect("only a conditional write can fail its condition"));
-                        Step { asked, answered, found, left: None }
+                        let found = Observation::Not(
+                            required_state
+                                .expect("only a conditional write can fail its condition"),
+                        );
+                        Step {
+                            invoked_at: asked,
+                            completed_at: answered,
+                            observed: found,
+                            written: None,
+                        }
                     }
                     Some((_, Outcome::NotApplied)) => continue,
                     _ => {
                         clients[at] = None;
-                        Step { asked, answered: None, found, left: Some(left) }
+                        Step {
+                            invoked_at: asked,
+                            completed_at: None,
+                            observed: found,
+                            written: Some(left),
+                        }
                     }
                 }
             }

@@ -5,7 +5,7 @@
 //! installs fails the test instead. An operation denied by the kernel or a sandbox is never a
 //! failure.
 
-use crate::faults::{Failing, Mount};
+use crate::faults::{Mount, SyscallFault};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -17,22 +17,22 @@ pub struct Requirement {
     /// Completes the sentence "the test needs ...".
     pub name: &'static str,
     /// Checks the condition.
-    pub probe: fn() -> Result<(), Unmet>,
+    pub probe: fn() -> Result<(), UnmetRequirement>,
 }
 
 /// The reason why a requirement is not met.
 #[derive(Clone, Debug)]
-pub struct Unmet {
+pub struct UnmetRequirement {
     reason: String,
     /// The variable by which `.ci/run` reports that it could not install the tool. `None` if CI
     /// does not have to meet the requirement.
     ci_waiver: Option<&'static str>,
 }
 
-impl Unmet {
+impl UnmetRequirement {
     /// Creates a reason that skips the test even in CI, such as a denied operation or a missing
     /// optional input.
-    pub fn because(reason: impl Into<String>) -> Self {
+    pub fn new(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), ci_waiver: None }
     }
 }
@@ -51,40 +51,47 @@ pub const LOOP_DEVICE: Requirement =
 
 /// System call fault injection with strace: see [`SyscallFault`].
 pub const STRACE: Requirement =
-    Requirement { name: "system call injection", probe: Failing::probe };
+    Requirement { name: "system call injection", probe: SyscallFault::probe };
 
 /// Support for `LD_PRELOAD`: see [`crate::faults::Shim`].
-pub const PRELOAD: Requirement =
-    Requirement { name: "a preloaded library", probe: || linux().and_then(|()| tools(&["cc"])) };
+pub const PRELOAD: Requirement = Requirement {
+    name: "a preloaded library",
+    probe: || require_linux().and_then(|()| require_tools(&["cc"])),
+};
 
 /// Process statistics in `/proc`.
-pub const PROCFS: Requirement = Requirement { name: "/proc", probe: linux };
+pub const PROCFS: Requirement = Requirement { name: "/proc", probe: require_linux };
 
 /// The `curl` program.
-pub const CURL: Requirement = Requirement { name: "an HTTP client", probe: || tools(&["curl"]) };
+pub const CURL: Requirement =
+    Requirement { name: "an HTTP client", probe: || require_tools(&["curl"]) };
 
 /// The `script` program.
 pub const SCRIPT: Requirement =
-    Requirement { name: "a pseudo-terminal", probe: || tools(&["script"]) };
+    Requirement { name: "a pseudo-terminal", probe: || require_tools(&["script"]) };
 
 /// The `tmux` program.
 pub const TMUX: Requirement =
-    Requirement { name: "a terminal emulator", probe: || tools(&["tmux"]) };
+    Requirement { name: "a terminal emulator", probe: || require_tools(&["tmux"]) };
 
 /// The `taskset` program.
-pub const TASKSET: Requirement = Requirement { name: "CPU pinning", probe: || tools(&["taskset"]) };
+pub const TASKSET: Requirement =
+    Requirement { name: "CPU pinning", probe: || require_tools(&["taskset"]) };
 
 /// The interpreter that [`python`] returns.
-pub const PYTHON: Requirement = Requirement { name: "Python", probe: || imports("json") };
+pub const PYTHON: Requirement =
+    Requirement { name: "Python", probe: || require_python_modules("json") };
 
 /// [`PYTHON`] with the packages `grpcio` and `grpcio-tools`.
 pub const PYTHON_GRPC: Requirement =
-    Requirement { name: "Python with gRPC", probe: || imports("grpc, grpc_tools") };
+    Requirement { name: "Python with gRPC", probe: || require_python_modules("grpc, grpc_tools") };
 
 /// The `kvd` of an earlier release: see [`old_release`].
 pub const OLD_RELEASE: Requirement = Requirement {
     name: "an earlier release",
-    probe: || variable("KVD_OLD").map(drop).ok_or_else(|| Unmet::because("KVD_OLD is not set")),
+    probe: || {
+        env_var("KVD_OLD").map(drop).ok_or_else(|| UnmetRequirement::new("KVD_OLD is not set"))
+    },
 };
 
 /// The requirements of the test that runs in this process.
@@ -110,13 +117,14 @@ pub(crate) fn declare(needs: &'static [Requirement]) {
 
 /// Describes the first unmet requirement. Returns it as an error if CI has to meet it.
 pub(crate) fn reason_to_skip(needs: &[Requirement]) -> Result<Option<String>, String> {
-    static PROBED: Mutex<BTreeMap<&str, Result<(), Unmet>>> = Mutex::new(BTreeMap::new());
+    static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
+        Mutex::new(BTreeMap::new());
     for need in needs {
         let mut probed = PROBED.lock().unwrap_or_else(PoisonError::into_inner);
         let Err(unmet) = probed.entry(need.name).or_insert_with(need.probe) else { continue };
         let reason = format!("needs {}: {}", need.name, unmet.reason.lines().next().unwrap_or(""));
-        let is_required = unmet.ci_waiver.is_some_and(|waiver| variable(waiver).is_none());
-        return match is_required && variable("CI").is_some() {
+        let is_required = unmet.ci_waiver.is_some_and(|waiver| env_var(waiver).is_none());
+        return match is_required && env_var("CI").is_some() {
             true => Err(format!("{reason}. CI must provide it: see the tools step of .ci/run")),
             false => Ok(Some(reason)),
         };
@@ -128,33 +136,36 @@ pub(crate) fn reason_to_skip(needs: &[Requirement]) -> Result<Option<String>, St
 ///
 /// # Errors
 /// If one is missing.
-pub fn tools(names: &[&str]) -> Result<(), Unmet> {
+pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
     let ci_waiver = Some("KVD_CI_NO_REAL_FAULTS");
-    names.iter().try_for_each(|name| optional_tool(name)).map_err(|it| Unmet { ci_waiver, ..it })
+    names
+        .iter()
+        .try_for_each(|name| optional_tool(name))
+        .map_err(|it| UnmetRequirement { ci_waiver, ..it })
 }
 
 /// Checks for a program that CI does not have to provide.
 ///
 /// # Errors
 /// If it is missing.
-pub fn optional_tool(name: &str) -> Result<(), Unmet> {
+pub fn optional_tool(name: &str) -> Result<(), UnmetRequirement> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_found = std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
-    is_found.then_some(()).ok_or_else(|| Unmet::because(format!("{name} is not installed")))
+    is_found.then_some(()).ok_or_else(|| UnmetRequirement::new(format!("{name} is not installed")))
 }
 
 /// Checks for root privileges. Call it before looking for tools that are only in root's `PATH`.
 ///
 /// # Errors
 /// If the process runs as another user.
-pub fn root() -> Result<(), Unmet> {
+pub fn require_root() -> Result<(), UnmetRequirement> {
     let is_root = rustix::process::geteuid().is_root();
-    is_root.then_some(()).ok_or_else(|| Unmet::because("not running as root"))
+    is_root.then_some(()).ok_or_else(|| UnmetRequirement::new("not running as root"))
 }
 
 /// Returns the Python interpreter: `KVD_PYTHON` if set, otherwise `python3`.
 pub fn python() -> String {
-    variable("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
+    env_var("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
 }
 
 /// Returns the path of an earlier release's `kvd`, from `KVD_OLD`.
@@ -163,14 +174,16 @@ pub fn python() -> String {
 /// If the test has not declared [`OLD_RELEASE`].
 pub fn old_release() -> PathBuf {
     OLD_RELEASE.assert_declared();
-    variable("KVD_OLD").expect("the runner has checked that KVD_OLD is set").into()
+    env_var("KVD_OLD").expect("the runner has checked that KVD_OLD is set").into()
 }
 
-pub(crate) fn linux() -> Result<(), Unmet> {
-    cfg!(target_os = "linux").then_some(()).ok_or_else(|| Unmet::because("this is not Linux"))
+pub(crate) fn require_linux() -> Result<(), UnmetRequirement> {
+    cfg!(target_os = "linux")
+        .then_some(())
+        .ok_or_else(|| UnmetRequirement::new("this is not Linux"))
 }
 
-fn imports(modules: &str) -> Result<(), Unmet> {
+fn require_python_modules(modules: &str) -> Result<(), UnmetRequirement> {
     let mut command = Command::new(python());
     command.args(["-c", &format!("import {modules}")]).stderr(Stdio::null());
     let reason = match command.status() {
@@ -178,9 +191,9 @@ fn imports(modules: &str) -> Result<(), Unmet> {
         Ok(_) => format!("{} cannot import {modules}", python()),
         Err(_) => format!("{} is not installed", python()),
     };
-    Err(Unmet { reason, ci_waiver: Some("KVD_CI_NO_PYTHON") })
+    Err(UnmetRequirement { reason, ci_waiver: Some("KVD_CI_NO_PYTHON") })
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

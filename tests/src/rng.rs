@@ -27,8 +27,8 @@ impl Rng {
     }
 
     /// Returns true with the given probability, in percent.
-    pub fn percent(&mut self, of_hundred: u8) -> bool {
-        self.below(100) < usize::from(of_hundred)
+    pub fn percent(&mut self, probability: u8) -> bool {
+        self.below(100) < usize::from(probability)
     }
 }
 
@@ -37,7 +37,7 @@ impl Rng {
 ///
 /// # Panics
 /// If `KVD_SEED` is not a number.
-pub fn seed_of_run() -> u64 {
+pub fn test_seed() -> u64 {
     let seed = match std::env::var("KVD_SEED") {
         Ok(given) => given.parse().expect("KVD_SEED is a number"),
         // Keep the seed short, because it is part of every value's name.

@@ -7,9 +7,9 @@
 
 use crate::check;
 use crate::eventually;
-use crate::load::{Load, Options, Summary};
-use crate::process::{Cluster, Node, ok};
-use crate::rng::seed_of_run;
+use crate::load::{Load, LoadOptions, Summary};
+use crate::process::{Cluster, Node, run_ok};
+use crate::rng::test_seed;
 use proto::client::Client;
 use proto::v1::{
     GetClusterRequest, HintsRequest, LocateRequest, NodeState, ReadCopyRequest, RepairRequest,
@@ -37,23 +37,23 @@ pub struct Scenario {
     pub cluster: Cluster,
     loads: Vec<Load>,
     n: u32,
-    besides: Vec<String>,
+    extra_keys: Vec<String>,
 }
 
 /// The results of a scenario.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ScenarioReport {
     /// The time from the end of the load until no hints or repairs remained.
-    pub level_after: Duration,
+    pub convergence_time: Duration,
     /// Client statistics for the sloppy keyspace.
     pub sloppy: Summary,
     /// Client statistics for the strict keyspace.
     pub strict: Summary,
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for ScenarioReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "converged after {:.1} s", self.level_after.as_secs_f64())?;
+        writeln!(f, "converged after {:.1} s", self.convergence_time.as_secs_f64())?;
         writeln!(f, "sloppy:\n{}", self.sloppy)?;
         write!(f, "strict:\n{}", self.strict)
     }
@@ -66,13 +66,13 @@ impl Scenario {
     }
 
     /// Like [`Self::start`], but lets `change` adjust the load options.
-    pub fn start_with(nodes: usize, change: impl Fn(Options) -> Options) -> Self {
-        Self::on(Cluster::start_with(nodes, prepare), change)
+    pub fn start_with(nodes: usize, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
+        Self::from_cluster(Cluster::start_with(nodes, configure_fast_repair), change)
     }
 
     /// Starts the load on an existing cluster whose nodes were set up with
     /// [`configure_fast_repair`].
-    pub fn on(cluster: Cluster, change: impl Fn(Options) -> Options) -> Self {
+    pub fn from_cluster(cluster: Cluster, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
         Self::with_quorum(cluster, QUORUM, change)
     }
 
@@ -80,47 +80,55 @@ impl Scenario {
     pub fn with_quorum(
         cluster: Cluster,
         (n, r, w): (u32, u32, u32),
-        change: impl Fn(Options) -> Options,
+        change: impl Fn(LoadOptions) -> LoadOptions,
     ) -> Self {
         let [n_arg, r_arg, w_arg] = [n, r, w].map(|number| number.to_string());
         let quorum = ["--n", &n_arg, "--r", &r_arg, "--w", &w_arg];
         if (n, r, w) != QUORUM {
-            ok(cluster
-                .kvctl(&[&["quorum", "set", "-k", "default", "--yes"], &quorum[..]].concat()));
+            run_ok(
+                cluster
+                    .kvctl(&[&["quorum", "set", "-k", "default", "--yes"], &quorum[..]].concat()),
+            );
         }
         let create = ["keyspaces", "create", "strict", "--mode", "strict"];
-        ok(cluster.kvctl(&[&create, &quorum[..]].concat()));
-        let seed = seed_of_run();
-        let sloppy = Options { seed, deadline: DEADLINE, ..Options::default() };
+        run_ok(cluster.kvctl(&[&create, &quorum[..]].concat()));
+        let seed = test_seed();
+        let sloppy = LoadOptions { seed, deadline: DEADLINE, ..LoadOptions::default() };
         // Use a different seed, so that a value leaking from one keyspace into the other is
         // detected.
-        let strict =
-            Options { seed: seed + 1, keyspace: "strict".into(), strict: true, ..sloppy.clone() };
+        let strict = LoadOptions {
+            seed: seed + 1,
+            keyspace: "strict".into(),
+            strict: true,
+            ..sloppy.clone()
+        };
         let start = |options| Load::start(&cluster.nodes, change(options));
         let loads = [sloppy, strict].map(start).into();
-        let scenario = Self { cluster, loads, n, besides: Vec::new() };
-        scenario.fill(200);
+        let scenario = Self { cluster, loads, n, extra_keys: Vec::new() };
+        scenario.run_operations_fast(200);
         scenario
     }
 
     /// Registers a key that the test writes to the sloppy keyspace in addition to the load's keys.
-    pub fn put_besides(&mut self, key: &str) {
-        self.besides.push(key.to_owned());
+    pub fn add_extra_key(&mut self, key: &str) {
+        self.extra_keys.push(key.to_owned());
     }
 
     /// Waits until `more` additional operations have been invoked in each keyspace.
-    pub fn pass(&self, more: usize) {
-        let enough: Vec<usize> = self.loads.iter().map(|load| load.begun() + more).collect();
-        let done = || self.loads.iter().zip(&enough).all(|(load, enough)| load.begun() >= *enough);
+    pub fn run_operations(&self, more: usize) {
+        let enough: Vec<usize> =
+            self.loads.iter().map(|load| load.invoked_count() + more).collect();
+        let done =
+            || self.loads.iter().zip(&enough).all(|(load, enough)| load.invoked_count() >= *enough);
         eventually("the load to make progress", || done().then_some(()));
     }
 
     /// Like [`Self::run_operations`] at a higher request rate, for a phase in which nothing else
     /// happens.
-    pub fn fill(&self, more: usize) {
-        self.loads.iter().for_each(|load| load.hurry(true));
-        self.pass(more);
-        self.loads.iter().for_each(|load| load.hurry(false));
+    pub fn run_operations_fast(&self, more: usize) {
+        self.loads.iter().for_each(|load| load.set_boost(true));
+        self.run_operations(more);
+        self.loads.iter().for_each(|load| load.set_boost(false));
     }
 
     /// Stops the load, waits for the cluster to converge, and checks the histories. All nodes must
@@ -129,82 +137,85 @@ impl Scenario {
     /// # Panics
     /// If the cluster does not converge, or a value was lost or resurrected. The message includes
     /// the seed and the path of the saved history.
-    pub fn end(mut self) -> Ended {
+    pub fn finish(mut self) -> ScenarioReport {
         let names: Vec<String> = self.cluster.nodes.iter().map(|node| node.name.clone()).collect();
         for via in 0..names.len() {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             self.cluster.wait_until_up(via, &names);
         }
         for load in &self.loads {
-            load.hurry(true);
+            load.set_boost(true);
         }
         let has_enough = |load: &Load| load.has_completed_of_each_kind(OPERATIONS_OF_EACH_KIND);
         eventually("enough operations to check", || {
             self.loads.iter().all(has_enough).then_some(())
         });
-        self.loads.iter_mut().for_each(Load::rest);
+        self.loads.iter_mut().for_each(Load::drain);
         let rested = Instant::now();
         let client = self.cluster.client(0);
-        self.comes_to_rest(&client);
+        self.wait_for_convergence(&client);
         let level_after = rested.elapsed();
-        self.replicas_are_equal(&client);
+        self.wait_for_equal_replicas(&client);
         let dir = self.cluster.dir().to_owned();
         let histories = self.loads.drain(..).map(|load| load.stop_and_read_all(self.n));
-        let [sloppy, strict] = histories.collect::<Vec<_>>().try_into().expect("a scenario has two loads");
+        let [sloppy, strict] =
+            histories.collect::<Vec<_>>().try_into().expect("a scenario has two loads");
         for history in [&sloppy, &strict] {
-            check::expect_sound(history, &dir);
+            check::assert_consistent(history, &dir);
         }
-        let (sloppy, strict) = (Summary::of(&sloppy), Summary::of(&strict));
-        let ended = Ended { level_after, sloppy, strict };
-        eprintln!("{ended}");
-        ended
+        let (sloppy, strict) = (Summary::from_history(&sloppy), Summary::from_history(&strict));
+        let report = ScenarioReport { convergence_time: level_after, sloppy, strict };
+        eprintln!("{report}");
+        report
     }
 
     /// Waits until no node has hints or lost data, and every pair has completed two full
     /// anti-entropy rounds with nothing to repair.
-    fn comes_to_rest(&self, client: &Client) {
+    fn wait_for_convergence(&self, client: &Client) {
         wait_until_no_hints(&self.cluster);
         eventually("every node to count toward read quorums", || {
-            let view = self.view(client)?;
+            let view = self.cluster_view(client)?;
             let votes = |node: &proto::v1::NodeView| {
                 let stats = node.stats.as_ref();
                 node.state() == NodeState::Up && stats.is_some_and(|stats| !stats.lost_data)
             };
             view.nodes.iter().all(votes).then_some(())
         });
-        let mut before = self.rounds(client, false);
+        let mut before = self.pair_progress(client, false);
         eventually("every pair to complete two rounds with nothing to repair", || {
-            let now = self.rounds(client, true);
+            let now = self.pair_progress(client, true);
             if now.len() != before.len() || now.iter().any(|pair| pair.failed) {
                 before = now;
                 return None;
             }
-            let is_later = |(now, before): (&Pair, &Pair)| now.rounds >= before.rounds + 3;
+            let is_later =
+                |(now, before): (&PairProgress, &PairProgress)| now.rounds >= before.rounds + 3;
             if !now.iter().zip(&before).all(is_later) {
                 return None;
             }
-            let repaired = |pairs: &[Pair]| pairs.iter().map(|pair| pair.repaired).sum::<u64>();
+            let repaired =
+                |pairs: &[PairProgress]| pairs.iter().map(|pair| pair.repaired).sum::<u64>();
             let quiet = repaired(&now) == repaired(&before);
             before = now;
             quiet.then_some(())
         });
     }
 
-    fn view(&self, client: &Client) -> Option<proto::v1::ClusterView> {
-        let ask = GetClusterRequest::default();
-        let view = self.cluster.block_on(async { client.admin().get_cluster(ask).await });
+    fn cluster_view(&self, client: &Client) -> Option<proto::v1::ClusterView> {
+        let request = GetClusterRequest::default();
+        let view = self.cluster.block_on(async { client.admin().get_cluster(request).await });
         view.ok().map(|view| view.into_inner())
     }
 
-    fn rounds(&self, client: &Client, start: bool) -> Vec<Pair> {
-        let ask = RepairRequest { start, ..Default::default() };
-        let reply = self.cluster.block_on(async { client.admin().repair(ask).await });
+    fn pair_progress(&self, client: &Client, start: bool) -> Vec<PairProgress> {
+        let request = RepairRequest { start, ..Default::default() };
+        let reply = self.cluster.block_on(async { client.admin().repair(request).await });
         let Ok(reply) = reply else { return Vec::new() };
         let nodes = reply.into_inner().nodes;
         let pairs = nodes.into_iter().flat_map(|node| {
             let failed = !node.error.is_empty();
-            let unasked = failed.then_some(Pair { rounds: 0, repaired: 0, failed });
-            let pairs = node.pairs.into_iter().map(|pair| Pair {
+            let unasked = failed.then_some(PairProgress { rounds: 0, repaired: 0, failed });
+            let pairs = node.pairs.into_iter().map(|pair| PairProgress {
                 rounds: pair.rounds,
                 repaired: pair.repaired,
                 failed: !pair.error.is_empty(),
@@ -216,11 +227,11 @@ impl Scenario {
 
     /// Waits until all primary replicas of each key are identical and no node stores any other
     /// record.
-    fn replicas_are_equal(&self, client: &Client) {
+    fn wait_for_equal_replicas(&self, client: &Client) {
         let mut last = String::new();
         eventually("the total record count to match the primary replicas", || {
-            let held = self.held_by_homes(client);
-            let view = self.view(client)?;
+            let held = self.count_primary_copies(client);
+            let view = self.cluster_view(client)?;
             let stats = view.nodes.iter().map(|node| Some(node.stats.as_ref()?.keys));
             let found = stats.sum::<Option<u64>>()?;
             let now = format!("{held} records on primary replicas, {found} in total");
@@ -234,39 +245,45 @@ impl Scenario {
 
     /// Returns the total number of copies on the primary replicas of all keys, once each key's
     /// copies agree.
-    fn held_by_homes(&self, client: &Client) -> u64 {
+    fn count_primary_copies(&self, client: &Client) -> u64 {
         let mut held = 0;
         for load in &self.loads {
-            let keys = load.keys().map(|key| self.copies(client, load.keyspace(), &key));
+            let keys = load.keys().map(|key| self.count_copies(client, load.keyspace(), &key));
             let of_load: u64 = keys.sum();
             assert!(of_load > 0, "no replica has any data for keyspace {}", load.keyspace());
             held += of_load;
         }
-        held + self.besides.iter().map(|key| self.copies(client, "default", key)).sum::<u64>()
+        held + self
+            .extra_keys
+            .iter()
+            .map(|key| self.count_copies(client, "default", key))
+            .sum::<u64>()
     }
 
     /// Waits until a key's primary replicas agree, and returns how many of them store a copy.
-    fn copies(&self, client: &Client, keyspace: &str, key: &str) -> u64 {
+    fn count_copies(&self, client: &Client, keyspace: &str, key: &str) -> u64 {
         let bytes: bytes::Bytes = key.as_bytes().to_vec().into();
-        let ask = LocateRequest { keyspace: keyspace.to_owned(), key: bytes.clone() };
-        let located = self.cluster.block_on(async { client.admin().locate(ask).await });
+        let request = LocateRequest { keyspace: keyspace.to_owned(), key: bytes.clone() };
+        let located = self.cluster.block_on(async { client.admin().locate(request).await });
         let located = located.expect("failed to locate the key").into_inner();
-        let homes = located.preference.iter().filter(|node| !node.fallback);
-        let homes: Vec<String> = homes.map(|home| home.node.clone()).collect();
-        assert_eq!(homes.len(), self.n as usize, "{keyspace}/{key} must have N replicas");
+        let primaries = located.preference.iter().filter(|node| !node.fallback);
+        let primaries: Vec<String> = primaries.map(|primary| primary.node.clone()).collect();
+        assert_eq!(primaries.len(), self.n as usize, "{keyspace}/{key} must have N replicas");
         let copy = |node: &String| {
             let (node, keyspace) = (node.clone(), keyspace.to_owned());
-            let ask = ReadCopyRequest { node, keyspace, key: bytes.clone() };
-            let copy = self.cluster.block_on(async { client.admin().read_copy(ask).await });
+            let request = ReadCopyRequest { node, keyspace, key: bytes.clone() };
+            let copy = self.cluster.block_on(async { client.admin().read_copy(request).await });
             copy.expect("failed to read the copy").into_inner()
         };
         let mut clocks = Vec::new();
         // Replicas collect an old tombstone one after another, so they may differ briefly.
-        eventually(&format!("{keyspace}/{key} to be identical on {homes:?}"), || {
-            let copies: Vec<_> = homes.iter().map(copy).collect();
+        eventually(&format!("{keyspace}/{key} to be identical on {primaries:?}"), || {
+            let copies: Vec<_> = primaries.iter().map(copy).collect();
             let now: Vec<String> = copies.iter().map(|copy| copy.clock.clone()).collect();
             if !clocks.is_empty() && now != clocks {
-                eprintln!("{keyspace}/{key} differs although anti-entropy found no difference: {now:?}");
+                eprintln!(
+                    "{keyspace}/{key} differs although anti-entropy found no difference: {now:?}"
+                );
             }
             clocks = now;
             let alike = copies.iter().all(|copy| copy.digest == copies[0].digest);
@@ -276,14 +293,14 @@ impl Scenario {
 }
 
 /// Anti-entropy counters for one pair of nodes.
-struct Pair {
+struct PairProgress {
     rounds: u64,
     repaired: u64,
     failed: bool,
 }
 
 /// Configures a node for frequent anti-entropy rounds and early tombstone collection.
-pub fn prepare(node: &mut Node) {
+pub fn configure_fast_repair(node: &mut Node) {
     node.env.extend(SETTINGS.map(|(name, value)| (name, value.to_owned())));
 }
 
@@ -292,8 +309,8 @@ pub fn prepare(node: &mut Node) {
 pub fn wait_until_no_hints(cluster: &Cluster) {
     let client = cluster.client(0);
     eventually("all hints to be delivered", || {
-        let ask = HintsRequest::default();
-        let hints = cluster.block_on(async { client.admin().hints(ask).await }).ok()?;
+        let request = HintsRequest::default();
+        let hints = cluster.block_on(async { client.admin().hints(request).await }).ok()?;
         let nodes = hints.into_inner().nodes;
         let none = |node: &proto::v1::NodeHints| node.error.is_empty() && node.hints.is_empty();
         nodes.iter().all(none).then_some(())

@@ -1,7 +1,7 @@
 //! Abusive traffic for a test cluster: noise, corrupted and truncated requests, floods, and clients
 //! that never read. All of it is seeded, bounded and sent over loopback.
 
-use crate::process::{Cluster, ok};
+use crate::process::{Cluster, run_ok};
 use crate::rng::Rng;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
@@ -54,7 +54,7 @@ pub const ATTACKS: [Attack; 11] = [
 ];
 
 /// The number of large values that slow readers can request.
-const LARGE: usize = 8;
+const LARGE_VALUE_COUNT: usize = 8;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEADERS: u8 = 1;
@@ -85,20 +85,20 @@ type Recording = Arc<Mutex<Vec<u8>>>;
 ///
 /// # Panics
 /// If a request fails.
-pub fn talks(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
+pub fn record_traffic(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let large = vec![7; 1024 * 1024];
-    for number in 0..LARGE {
-        ok(cluster.kvctl(&["put", &format!("large{number}")]).stdin(&large));
+    for number in 0..LARGE_VALUE_COUNT {
+        run_ok(cluster.kvctl(&["put", &format!("large{number}")]).stdin(&large));
     }
     let address = &cluster.nodes[0].address;
-    let small = record(address, |proxy| talk(cluster, proxy, 64, 0));
-    let large = record(address, |proxy| talk(cluster, proxy, 0, 16));
-    assert!(small.iter().any(|said| said.len() > 1000), "no requests were recorded");
+    let small = record(address, |proxy| send_requests(cluster, proxy, 64, 0));
+    let large = record(address, |proxy| send_requests(cluster, proxy, 0, 16));
+    assert!(small.iter().any(|sent| sent.len() > 1000), "no requests were recorded");
     (small, large)
 }
 
 /// Sends `small` puts and gets of small values, and `large` gets of large values.
-fn talk(cluster: &Cluster, address: &str, small: usize, large: usize) {
+fn send_requests(cluster: &Cluster, address: &str, small: usize, large: usize) {
     let address = [address.to_owned()];
     let client = cluster
         .block_on(Client::connect(&address, Duration::from_secs(10)))
@@ -109,13 +109,11 @@ fn talk(cluster: &Cluster, address: &str, small: usize, large: usize) {
         for number in 0..small {
             let key = format!("r{number}").into_bytes().into();
             let value = vec![1; 100].into();
-            kv.put(PutRequest { key, value, ..Default::default() })
-                .await
-                .expect("put failed");
+            kv.put(PutRequest { key, value, ..Default::default() }).await.expect("put failed");
             kv.get(get(format!("r{number}"))).await.expect("get failed");
         }
         for number in 0..large {
-            kv.get(get(format!("large{}", number % LARGE))).await.expect("get failed");
+            kv.get(get(format!("large{}", number % LARGE_VALUE_COUNT))).await.expect("get failed");
         }
         let ask = proto::v1::GetClusterRequest::default();
         client.admin().get_cluster(ask).await.expect("failed to get the cluster view");
@@ -136,23 +134,23 @@ fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
         for client in listener.incoming() {
             let Ok(client) = client else { return };
             let Ok(server) = TcpStream::connect(&to) else { return };
-            let said = Arc::new(Mutex::new(Vec::new()));
-            all.lock().expect("mutex poisoned").push(Arc::clone(&said));
-            let (from_client, to_server) = (clone(&client), clone(&server));
-            std::thread::spawn(move || pass(from_client, to_server, Some(&said)));
-            std::thread::spawn(move || pass(server, client, None));
+            let sent = Arc::new(Mutex::new(Vec::new()));
+            all.lock().expect("mutex poisoned").push(Arc::clone(&sent));
+            let (from_client, to_server) = (clone_stream(&client), clone_stream(&server));
+            std::thread::spawn(move || forward(from_client, to_server, Some(&sent)));
+            std::thread::spawn(move || forward(server, client, None));
         }
     });
     talk(&proxy);
     let recorded = recorded.lock().expect("mutex poisoned");
-    recorded.iter().map(|said| said.lock().expect("mutex poisoned").clone()).collect()
+    recorded.iter().map(|sent| sent.lock().expect("mutex poisoned").clone()).collect()
 }
 
-fn clone(stream: &TcpStream) -> TcpStream {
+fn clone_stream(stream: &TcpStream) -> TcpStream {
     stream.try_clone().expect("failed to duplicate the socket")
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec<u8>>>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec<u8>>>) {
     let mut bytes = [0; 16 * 1024];
     while let Ok(read @ 1..) = from.read(&mut bytes) {
         if let Some(keep) = keep {
@@ -175,7 +173,7 @@ pub struct Siege {
 impl Siege {
     /// Starts one attacker for each of `attacks`, which connects to random `addresses`. `recorded`
     /// holds the requests to tamper with, and `large` the requests for large values.
-    pub fn begin(
+    pub fn start(
         attacks: &[Attack],
         addresses: Vec<String>,
         recorded: Vec<Vec<u8>>,
@@ -199,7 +197,7 @@ impl Siege {
                 while !stop.load(Ordering::Relaxed) {
                     let address = &addresses[rng.below(addresses.len())];
                     // Errors are expected, because the node may close the connection at any time.
-                    let _ = once(attack, address, &recorded, &mut rng, &stop);
+                    let _ = attack_once(attack, address, &recorded, &mut rng, &stop);
                     connections.fetch_add(1, Ordering::Relaxed);
                 }
             })
@@ -223,7 +221,7 @@ impl Drop for Siege {
     }
 }
 
-fn once(
+fn attack_once(
     attack: Attack,
     address: &str,
     recorded: &[Vec<u8>],
@@ -234,30 +232,30 @@ fn once(
     stream.set_write_timeout(Some(HOLD_MAX))?;
     stream.set_read_timeout(Some(Duration::from_millis(100)))?;
     match attack {
-        Attack::Noise => stream.write_all(&noise(rng, 4096))?,
+        Attack::Noise => stream.write_all(&random_noise(rng, 4096))?,
         Attack::Frames => {
             stream.write_all(PREFACE)?;
             stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
             for _ in 0..rng.below(64) {
                 let (kind, flags) = (rng.below(12) as u8, rng.below(256) as u8);
                 let stream_id = rng.below(16) as u32;
-                stream.write_all(&frame(kind, flags, stream_id, &noise(rng, 256)))?;
+                stream.write_all(&frame(kind, flags, stream_id, &random_noise(rng, 256)))?;
             }
         }
         Attack::Mutated => {
-            let mut said = pick(recorded, rng);
+            let mut sent = pick_recording(recorded, rng);
             for _ in 0..=rng.below(8) {
-                if !said.is_empty() {
-                    let at = rng.below(said.len());
-                    said[at] = rng.below(256) as u8;
+                if !sent.is_empty() {
+                    let at = rng.below(sent.len());
+                    sent[at] = rng.below(256) as u8;
                 }
             }
-            stream.write_all(&said)?;
+            stream.write_all(&sent)?;
         }
         Attack::Truncated => {
-            let said = pick(recorded, rng);
-            let end = rng.below(said.len() + 1);
-            stream.write_all(&said[..end])?;
+            let sent = pick_recording(recorded, rng);
+            let end = rng.below(sent.len() + 1);
+            stream.write_all(&sent[..end])?;
             if rng.below(2) == 0 {
                 stream.shutdown(Shutdown::Write)?;
             }
@@ -270,17 +268,17 @@ fn once(
                 0 => stream.write_all(&[255, 255, 255, rng.below(10) as u8, 0, 0, 0, 0, 1])?,
                 // Declare a 4 GiB message on the stream of a recorded request.
                 _ => {
-                    let (headers, stream_id) = headers_of(recorded, rng);
+                    let (headers, stream_id) = pick_header_block(recorded, rng);
                     stream.write_all(&frame(HEADERS, 4, stream_id, &headers))?;
                     stream.write_all(&frame(0, 0, stream_id, &[0, 255, 255, 255, 255, 1, 2, 3]))?;
                 }
             }
-            stream.write_all(&noise(rng, 1024))?;
+            stream.write_all(&random_noise(rng, 1024))?;
         }
         Attack::Resets => {
             stream.write_all(PREFACE)?;
             stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
-            let (headers, _) = headers_of(recorded, rng);
+            let (headers, _) = pick_header_block(recorded, rng);
             for number in 0..2000 {
                 let stream_id = number * 2 + 1;
                 let mut both = frame(HEADERS, 4, stream_id, &headers);
@@ -289,14 +287,14 @@ fn once(
             }
         }
         Attack::SlowReader => {
-            ask_for_all(&mut stream, recorded)?;
+            replay_requests(&mut stream, recorded)?;
             hold(&stream, SLOW_HOLD_MAX, stop);
             return Ok(());
         }
-        Attack::SlowLoris => return dribble(&mut stream, &PREFACE[..20], stop),
+        Attack::SlowLoris => return send_slowly(&mut stream, &PREFACE[..20], stop),
         Attack::HttpSlowReader => {
-            for number in 0..2 * LARGE {
-                let path = format!("/v1/kv/default/large{}", number % LARGE);
+            for number in 0..2 * LARGE_VALUE_COUNT {
+                let path = format!("/v1/kv/default/large{}", number % LARGE_VALUE_COUNT);
                 write!(stream, "GET {path} HTTP/1.1\r\nhost: kvd\r\n\r\n")?;
             }
             hold(&stream, SLOW_HOLD_MAX, stop);
@@ -305,19 +303,19 @@ fn once(
         Attack::HttpSlowWriter => {
             let length = format!("content-length: {}", 1024 * 1024);
             write!(stream, "PUT /v1/kv/default/slow HTTP/1.1\r\nhost: kvd\r\n{length}\r\n\r\n")?;
-            return dribble(&mut stream, &[7; 12], stop);
+            return send_slowly(&mut stream, &[7; 12], stop);
         }
         Attack::Link => {
             stream.write_all(b"\0kvd link 1\n")?;
             // Declare a message of up to 256 MiB but send only a little of it.
             stream.write_all(&[1, rng.below(16) as u8, 0, 0, rng.below(64) as u8])?;
-            stream.write_all(&noise(rng, 4096))?;
+            stream.write_all(&random_noise(rng, 4096))?;
         }
     }
     let until = Instant::now() + HOLD_MAX;
-    let mut heard = [0; 4096];
+    let mut received = [0; 4096];
     while Instant::now() < until && !stop.load(Ordering::Relaxed) {
-        match stream.read(&mut heard) {
+        match stream.read(&mut received) {
             Ok(0) => break,
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -331,19 +329,19 @@ fn once(
 ///
 /// # Errors
 /// If the node closes the connection before all requests are sent.
-pub fn ask_for_all(stream: &mut TcpStream, recorded: &[Vec<u8>]) -> io::Result<()> {
+pub fn replay_requests(stream: &mut TcpStream, recorded: &[Vec<u8>]) -> io::Result<()> {
     stream.write_all(PREFACE)?;
     stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
     stream.write_all(&frame(WINDOW_UPDATE, 0, 0, &0x3fff_0000_u32.to_be_bytes()))?;
-    for said in recorded {
+    for sent in recorded {
         // Replay the recorded requests as the first streams of this connection.
-        stream.write_all(said.strip_prefix(PREFACE).unwrap_or(said))?;
+        stream.write_all(sent.strip_prefix(PREFACE).unwrap_or(sent))?;
     }
     Ok(())
 }
 
 /// Sends one byte per second.
-fn dribble(stream: &mut TcpStream, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
+fn send_slowly(stream: &mut TcpStream, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
     for byte in bytes {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -362,18 +360,18 @@ fn hold(_: &TcpStream, at_most: Duration, stop: &AtomicBool) {
     }
 }
 
-fn noise(rng: &mut Rng, most: usize) -> Vec<u8> {
+fn random_noise(rng: &mut Rng, most: usize) -> Vec<u8> {
     (0..rng.below(most)).map(|_| rng.below(256) as u8).collect()
 }
 
-fn pick(recorded: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+fn pick_recording(recorded: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     recorded[rng.below(recorded.len())].clone()
 }
 
 /// Returns the header block and stream ID of a random recorded request.
-fn headers_of(recorded: &[Vec<u8>], rng: &mut Rng) -> (Vec<u8>, u32) {
-    let said = pick(recorded, rng);
-    let mut rest = said.strip_prefix(PREFACE).unwrap_or(&said);
+fn pick_header_block(recorded: &[Vec<u8>], rng: &mut Rng) -> (Vec<u8>, u32) {
+    let sent = pick_recording(recorded, rng);
+    let mut rest = sent.strip_prefix(PREFACE).unwrap_or(&sent);
     while let Some((header, more)) = rest.split_at_checked(9) {
         let length =
             usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);

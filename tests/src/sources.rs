@@ -59,7 +59,7 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
 
 /// Returns the numbered lines of a source file, without comments and `#[cfg(test)]` items. Relies
 /// on rustfmt ending such an item with an unindented `}` or `;` line.
-pub fn code(text: &str) -> Vec<(usize, &str)> {
+pub fn production_lines(text: &str) -> Vec<(usize, &str)> {
     let mut lines = text.lines().enumerate();
     let mut kept = Vec::new();
     while let Some((at, line)) = lines.next() {

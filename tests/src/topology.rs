@@ -2,9 +2,9 @@
 //! clients observe.
 
 use crate::eventually;
-use crate::load::Options;
+use crate::load::LoadOptions;
 use crate::process::{Cluster, Node, text};
-use crate::scenario::{Ended, Scenario, prepare};
+use crate::scenario::{Scenario, ScenarioReport, configure_fast_repair};
 use proto::client::Client;
 use proto::error::detail;
 use proto::v1::{
@@ -18,68 +18,79 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 /// The time limit for an operation on a small test cluster.
-const DONE_WITHIN: Duration = Duration::from_secs(150);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A per-node transfer rate, in bytes per second, at which a few hundred small values take several
 /// seconds.
-pub const SLOWLY: u64 = 32 * 1024;
+pub const SLOW_TRANSFER_RATE: u64 = 32 * 1024;
 
 /// Returns a change that adds a node.
 pub fn add(node: &Node, zone: &str, weight: u32) -> Change {
-    wire(change::Change::Add(new_member(node, zone, weight)))
+    wrap_change(change::Change::Add(new_member(node, zone, weight)))
 }
 
 /// Returns a change that removes a node.
 pub fn remove(node: &str, dead: bool) -> Change {
-    wire(change::Change::Remove(RemoveNode { node: node.into(), dead }))
+    wrap_change(change::Change::Remove(RemoveNode { node: node.into(), dead }))
 }
 
 /// Returns a change that replaces one node with another.
 pub fn replace(node: &str, with: &Node, dead: bool) -> Change {
     let with = Some(new_member(with, "", 0));
-    wire(change::Change::Replace(ReplaceNode { node: node.into(), with, dead }))
+    wrap_change(change::Change::Replace(ReplaceNode { node: node.into(), with, dead }))
 }
 
 /// Returns a change that sets a node's weight.
 pub fn reweight(node: &str, weight: u32) -> Change {
     let set = SetNode { node: node.into(), weight: Some(weight), ..SetNode::default() };
-    wire(change::Change::Set(set))
+    wrap_change(change::Change::Set(set))
 }
 
 /// Returns a change that sets a node's zone and weight.
-pub fn place(node: &str, zone: &str, weight: u32) -> Change {
+pub fn set_zone_and_weight(node: &str, zone: &str, weight: u32) -> Change {
     let (zone, weight) = (Some(zone.into()), Some(weight));
-    wire(change::Change::Set(SetNode { node: node.into(), zone, weight, ..SetNode::default() }))
+    wrap_change(change::Change::Set(SetNode {
+        node: node.into(),
+        zone,
+        weight,
+        ..SetNode::default()
+    }))
 }
 
 /// Returns a change that sets the number of zones that each partition's replicas must span.
 pub fn spread(zones: u32) -> Change {
-    wire(change::Change::Spread(zones))
+    wrap_change(change::Change::Spread(zones))
 }
 
 /// Returns a change that moves a node to another zone.
 pub fn rezone(node: &str, zone: &str) -> Change {
     let set = SetNode { node: node.into(), zone: Some(zone.into()), ..SetNode::default() };
-    wire(change::Change::Set(set))
+    wrap_change(change::Change::Set(set))
 }
 
 /// Returns a change that drops a keyspace.
 pub fn drop_keyspace(name: &str) -> Change {
-    wire(change::Change::DropKeyspace(name.into()))
+    wrap_change(change::Change::DropKeyspace(name.into()))
 }
 
 /// Returns a change that sets a keyspace's N, R and W.
-pub fn tune(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
+pub fn set_quorum(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
     let (n, r, w) = (Some(n), Some(r), Some(w));
-    wire(change::Change::SetKeyspace(SetKeyspace { name: keyspace.into(), n, r, w, mode: None }))
+    wrap_change(change::Change::SetKeyspace(SetKeyspace {
+        name: keyspace.into(),
+        n,
+        r,
+        w,
+        mode: None,
+    }))
 }
 
 /// Returns a change that cancels an operation.
 pub fn cancel(op: &Op) -> Change {
-    wire(change::Change::Cancel(op.id.clone()))
+    wrap_change(change::Change::Cancel(op.id.clone()))
 }
 
-fn wire(change: change::Change) -> Change {
+fn wrap_change(change: change::Change) -> Change {
     Change { change: Some(change) }
 }
 
@@ -99,8 +110,8 @@ pub fn try_plan(
     client: &Client,
     changes: Vec<Change>,
 ) -> Result<Plan, tonic::Status> {
-    let ask = MakePlanRequest { changes };
-    cluster.block_on(async { client.admin().make_plan(ask).await }).map(|it| it.into_inner())
+    let request = MakePlanRequest { changes };
+    cluster.block_on(async { client.admin().make_plan(request).await }).map(|it| it.into_inner())
 }
 
 /// Applies a plan.
@@ -121,40 +132,44 @@ pub fn try_apply_as(
     plan: &Plan,
     force: &[&str],
 ) -> Result<Op, tonic::Status> {
-    let ask = ApplyPlanRequest {
+    let request = ApplyPlanRequest {
         changes: plan.changes.clone(),
         digest: plan.digest.clone(),
         op_id: op_id.into(),
         by: "test".into(),
         force: force.iter().map(|force| (*force).to_owned()).collect(),
     };
-    cluster.block_on(async { client.admin().apply_plan(ask).await }).map(|it| it.into_inner())
+    cluster.block_on(async { client.admin().apply_plan(request).await }).map(|it| it.into_inner())
 }
 
 /// Makes a plan of these changes and applies it.
-pub fn change(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
+pub fn apply_changes(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
     let plan = plan(cluster, client, changes);
     try_apply(cluster, client, &plan, &[]).expect("failed to apply the plan")
 }
 
 /// Returns the current status of an operation.
-pub fn op(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
-    let ask = OpsRequest { op: id.into(), ..OpsRequest::default() };
-    let reply = cluster.block_on(async { client.admin().ops(ask).await }).ok()?;
+pub fn op_status(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
+    let request = OpsRequest { op: id.into(), ..OpsRequest::default() };
+    let reply = cluster.block_on(async { client.admin().ops(request).await }).ok()?;
     reply.into_inner().ops.into_iter().next()
 }
 
 /// Pauses or resumes transfers.
-pub fn steer(cluster: &Cluster, client: &Client, action: OpsAction) {
-    let ask = OpsRequest { action: action.into(), ..OpsRequest::default() };
-    cluster.block_on(async { client.admin().ops(ask).await }).expect("failed to pause or resume transfers");
+pub fn control_transfers(cluster: &Cluster, client: &Client, action: OpsAction) {
+    let request = OpsRequest { action: action.into(), ..OpsRequest::default() };
+    cluster
+        .block_on(async { client.admin().ops(request).await })
+        .expect("failed to pause or resume transfers");
 }
 
 /// Limits each node's transfer rate, in bytes per second. 0 removes the limit.
 pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
     let (action, bytes_per_second) = (OpsAction::Throttle.into(), Some(bytes_per_second));
-    let ask = OpsRequest { action, bytes_per_second, ..OpsRequest::default() };
-    cluster.block_on(async { client.admin().ops(ask).await }).expect("failed to throttle transfers");
+    let request = OpsRequest { action, bytes_per_second, ..OpsRequest::default() };
+    cluster
+        .block_on(async { client.admin().ops(request).await })
+        .expect("failed to throttle transfers");
 }
 
 /// Waits until an operation has finished and the previous layout is no longer active.
@@ -162,9 +177,9 @@ pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
 /// # Panics
 /// On timeout, with the last status of the operation.
 pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
-    let until = Instant::now() + DONE_WITHIN;
+    let until = Instant::now() + OPERATION_TIMEOUT;
     loop {
-        let last = op(cluster, client, id);
+        let last = op_status(cluster, client, id);
         if let Some(op) = &last
             && matches!(op.state(), OpState::Done | OpState::Cancelled)
             && op.ended_at_ms > 0
@@ -179,7 +194,7 @@ pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
 /// Waits until the given percentage of an operation's copies has been transferred.
 pub fn wait_until_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
     eventually(&format!("{id} to reach {percent}%"), || {
-        let op = op(cluster, client, id)?;
+        let op = op_status(cluster, client, id)?;
         let there = op.copies_done * 100 >= op.copies_total * percent;
         (there || op.ended_at_ms > 0).then_some(())
     });
@@ -199,25 +214,28 @@ pub fn layout(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
 pub fn wait_until_settled(
     cluster: &Cluster,
     what: &str,
-    is_so: impl Fn(&LayoutView) -> bool,
+    predicate: impl Fn(&LayoutView) -> bool,
 ) -> LayoutView {
-    let until = Instant::now() + DONE_WITHIN;
+    let until = Instant::now() + OPERATION_TIMEOUT;
     loop {
-        if let Some(layout) = settled(cluster).filter(&is_so) {
+        if let Some(layout) = settled_layout(cluster).filter(&predicate) {
             return layout;
         }
-        assert!(Instant::now() < until, "timed out waiting for all nodes to settle on a layout with {what}");
+        assert!(
+            Instant::now() < until,
+            "timed out waiting for all nodes to settle on a layout with {what}"
+        );
         std::thread::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
 /// Returns the layout if all nodes agree on it and no operation is in progress.
-fn settled(cluster: &Cluster) -> Option<LayoutView> {
+fn settled_layout(cluster: &Cluster) -> Option<LayoutView> {
     let mut one: Option<LayoutView> = None;
     for at in 0..cluster.nodes.len() {
         let client = cluster.try_client(at)?;
-        let ask = GetClusterRequest::default();
-        let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).ok()?;
+        let request = GetClusterRequest::default();
+        let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
         let layout = layout(cluster, &client)?;
         let same = one.as_ref().is_none_or(|one| one.layout == layout.layout);
         if !same || !view.into_inner().ops.is_empty() {
@@ -230,19 +248,20 @@ fn settled(cluster: &Cluster) -> Option<LayoutView> {
 
 impl Cluster {
     /// Starts an additional node that is not yet a member, and returns its index.
-    pub fn more(&mut self) -> usize {
+    pub fn start_spare_node(&mut self) -> usize {
         let number = self.nodes.iter().filter_map(|node| node.name[1..].parse::<u32>().ok());
         let number = number.max().unwrap_or(0) + 1;
         let mut node = Node::new(self.dir(), &format!("n{number}"));
-        prepare(&mut node);
+        configure_fast_repair(&mut node);
         node.start();
         self.nodes.push(node);
         self.nodes.len() - 1
     }
 
     /// Removes a node from the list after it has left the cluster and exited.
-    pub fn forget(&mut self, name: &str) -> Node {
-        let at = self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
+    pub fn take_node(&mut self, name: &str) -> Node {
+        let at =
+            self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
         self.nodes.remove(at)
     }
 }
@@ -250,10 +269,10 @@ impl Cluster {
 // === observations ===
 
 /// Asserts that every get and put succeeded, possibly after a retry.
-pub fn all_answered(ended: &Ended) {
-    for summary in [&ended.sloppy, &ended.strict] {
+pub fn assert_no_failed_requests(report: &ScenarioReport) {
+    for summary in [&report.sloppy, &report.strict] {
         for kind in ["get", "put"] {
-            let counts = summary.of_kind(kind);
+            let counts = summary.stats_for(kind);
             assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
@@ -262,28 +281,28 @@ pub fn all_answered(ended: &Ended) {
 
 /// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes
 /// several seconds.
-pub fn slow(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
-    let cluster = Cluster::start_with(nodes, prepare);
-    let scenario = Scenario::with_quorum(cluster, quorum, |options| Options {
+pub fn start_throttled_scenario(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
+    let cluster = Cluster::start_with(nodes, configure_fast_repair);
+    let scenario = Scenario::with_quorum(cluster, quorum, |options| LoadOptions {
         keys: 80,
         value_bytes: 2000,
         sessions: 4,
         per_second: Some(80),
         ..options
     });
-    scenario.fill(300);
-    throttle(&scenario.cluster, &scenario.cluster.client(0), SLOWLY);
+    scenario.run_operations_fast(300);
+    throttle(&scenario.cluster, &scenario.cluster.client(0), SLOW_TRANSFER_RATE);
     scenario
 }
 
 /// Returns the names of the cluster's nodes.
-pub fn names(cluster: &Cluster) -> Vec<String> {
+pub fn node_names(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().map(|node| node.name.clone()).collect()
 }
 
 /// Waits until every node reports all nodes as up.
 pub fn wait_until_all_up(cluster: &Cluster) {
-    let names = names(cluster);
+    let names = node_names(cluster);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     (0..cluster.nodes.len()).for_each(|via| cluster.wait_until_up(via, &names));
 }
@@ -326,8 +345,12 @@ pub fn has_member(layout: &LayoutView, node: &str) -> bool {
 }
 
 /// Returns the replica names of every partition in the table for replication factor `n`.
-pub fn rows(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
-    let table = layout.tables.iter().find(|table| table.n == n).expect("the layout has no table for this N");
+pub fn partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
+    let table = layout
+        .tables
+        .iter()
+        .find(|table| table.n == n)
+        .expect("the layout has no table for this N");
     let name = |slot: &u32| layout.members[*slot as usize].name.as_str();
     table.slots.chunks(n as usize).map(|row| row.iter().map(name).collect()).collect()
 }
@@ -337,7 +360,11 @@ pub fn fewest_zones(layout: &LayoutView, n: u32) -> usize {
     let zones: BTreeMap<&str, &str> =
         layout.members.iter().map(|it| (it.name.as_str(), it.zone.as_str())).collect();
     let touched = |row: Vec<&str>| row.iter().map(|name| zones[name]).collect::<BTreeSet<_>>();
-    rows(layout, n).into_iter().map(|row| touched(row).len()).min().expect("the table is not empty")
+    partition_replicas(layout, n)
+        .into_iter()
+        .map(|row| touched(row).len())
+        .min()
+        .expect("the table is not empty")
 }
 
 /// Puts a value. If `w` is `None`, the keyspace's W applies.
@@ -349,8 +376,8 @@ pub fn put(
     w: Option<u32>,
 ) -> Result<(), tonic::Status> {
     let (keyspace, key, value) = (keyspace.into(), key.to_owned().into(), value.into());
-    let ask = PutRequest { keyspace, key, value, w, ..Default::default() };
-    cluster.block_on(async { client.kv().put(ask).await }).map(|_| ())
+    let request = PutRequest { keyspace, key, value, w, ..Default::default() };
+    cluster.block_on(async { client.kv().put(request).await }).map(|_| ())
 }
 
 /// Returns the values of a key. If `r` is `None`, the keyspace's R applies.
@@ -361,13 +388,13 @@ pub fn get(
     key: &str,
     r: Option<u32>,
 ) -> Result<Vec<Vec<u8>>, tonic::Status> {
-    let ask = GetRequest {
+    let request = GetRequest {
         keyspace: keyspace.into(),
         key: key.to_owned().into(),
         r,
         ..Default::default()
     };
-    let reply = cluster.block_on(async { client.kv().get(ask).await })?.into_inner();
+    let reply = cluster.block_on(async { client.kv().get(request).await })?.into_inner();
     Ok(reply.siblings.into_iter().map(|it| it.value.to_vec()).collect())
 }
 
@@ -386,7 +413,7 @@ pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize,
 
 /// Asserts that every key written by [`put_all`] has exactly its one value at this R, rotating
 /// through the nodes.
-pub fn all_there(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
+pub fn assert_all_present(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
     for i in 0..count {
         let client = cluster.client(i % cluster.nodes.len());
         let found = get(cluster, &client, keyspace, &key(i), Some(r)).expect("get failed");
@@ -395,7 +422,7 @@ pub fn all_there(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r
 }
 
 /// Returns the error code in a node's error response.
-pub fn code(status: &tonic::Status) -> ErrorCode {
+pub fn error_code(status: &tonic::Status) -> ErrorCode {
     detail(status).map_or(ErrorCode::Unspecified, |detail| detail.code())
 }
 
@@ -405,15 +432,15 @@ pub fn json(bytes: &[u8]) -> Value {
 }
 
 /// Asserts that a command exited with this code.
-pub fn exits(output: &Output, code: i32) {
-    let said = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(code), "{}", said());
+pub fn assert_exit_code(output: &Output, code: i32) {
+    let printed = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(code), "{}", printed());
 }
 
 /// Returns the number of records, including hints, that each member reports, by node name.
-pub fn records(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
-    let ask = GetClusterRequest::default();
-    let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).ok()?;
+pub fn record_counts(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
+    let request = GetClusterRequest::default();
+    let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
     let nodes = view.into_inner().nodes.into_iter();
     nodes.map(|node| Some((node.name, node.stats?.keys))).collect()
 }

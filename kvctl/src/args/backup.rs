@@ -1,6 +1,6 @@
 //! Arguments of `backup`.
 
-use super::{Integers, OnConflict, WriteQuorum};
+use super::{IntegerOptions, OnConflict, WriteQuorum};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ Examples:
     },
     /// Verify a backup's checksums; exit 11 if it is corrupt or incomplete
     #[command(after_help = "Examples:\n  kvctl backup verify backups")]
-    Verify(Which),
+    Verify(BackupSelector),
     /// Restore a backup into the original cluster or a different one
     #[command(after_help = "\
 Keys in the backup are restored to their backed-up values, including keys that were deleted later.
@@ -45,7 +45,7 @@ Examples:
   kvctl backup restore backups --keyspace default --into default-before --yes")]
     Restore {
         #[command(flatten)]
-        which: Which,
+        which: BackupSelector,
         /// Restore the keyspace selected by --keyspace into this keyspace instead
         #[arg(long, value_name = "NAME")]
         into: Option<String>,
@@ -56,7 +56,7 @@ Examples:
         #[arg(long)]
         cap_ttl: bool,
         #[command(flatten)]
-        integers: Integers,
+        integers: IntegerOptions,
         #[command(flatten)]
         quorum: WriteQuorum,
     },
@@ -64,7 +64,7 @@ Examples:
 
 /// Arguments that select one backup.
 #[derive(Debug, Args)]
-pub(crate) struct Which {
+pub(crate) struct BackupSelector {
     /// Directory that holds the backups, or the directory of a single backup
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,

@@ -32,7 +32,7 @@ pub(crate) struct Bench {
     pub keys: u32,
     /// Value size, such as 100B or 4KiB, or a range such as 100B-4KiB
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_sizes)]
-    pub size: Sizes,
+    pub size: SizeRange,
     /// Key access distribution [default: depends on the workload]
     #[arg(long, value_enum, value_name = "DISTRIBUTION")]
     pub distribution: Option<Distribution>,
@@ -103,19 +103,19 @@ pub(crate) enum Distribution {
 
 /// An inclusive range of value sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sizes {
-    pub least: u32,
-    pub most: u32,
+pub(crate) struct SizeRange {
+    pub min: u32,
+    pub max: u32,
 }
 
-fn parse_sizes(text: &str) -> Result<Sizes, String> {
-    let (least, most) = text.split_once('-').unwrap_or((text, text));
+fn parse_sizes(text: &str) -> Result<SizeRange, String> {
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
     let parse = |size: &str| {
         let bytes = parse_size(size)?;
         u32::try_from(bytes).map_err(|_| "exceeds the maximum value size".to_owned())
     };
-    match (parse(least)?, parse(most)?) {
-        (least, most) if least <= most => Ok(Sizes { least, most }),
+    match (parse(min)?, parse(max)?) {
+        (min, max) if min <= max => Ok(SizeRange { min, max }),
         _ => Err("the minimum size must not exceed the maximum size".to_owned()),
     }
 }
@@ -132,9 +132,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_is_one_or_a_range() {
-        assert_eq!(parse_sizes("100B"), Ok(Sizes { least: 100, most: 100 }));
-        assert_eq!(parse_sizes("1KiB-8MiB"), Ok(Sizes { least: 1024, most: 8 << 20 }));
+    fn size_is_a_single_value_or_a_range() {
+        assert_eq!(parse_sizes("100B"), Ok(SizeRange { min: 100, max: 100 }));
+        assert_eq!(parse_sizes("1KiB-8MiB"), Ok(SizeRange { min: 1024, max: 8 << 20 }));
         for bad in ["", "100", "-", "1KiB-", "-1KiB", "2KiB-1KiB", "100GiB"] {
             assert!(parse_sizes(bad).is_err(), "{bad}");
         }

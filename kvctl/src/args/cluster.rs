@@ -1,6 +1,6 @@
 //! Arguments of `cluster`.
 
-use super::Policy;
+use super::KeyspaceOptions;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ pub(crate) struct Init {
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]
-    pub policy: Policy,
+    pub policy: KeyspaceOptions,
 }
 
 /// Parses `NODE=HOST:PORT` into a node name and an address.
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_a_name_and_an_address() {
+    fn member_is_parsed_into_name_and_address() {
         let member = parse_member("n1=127.0.0.1:7400").unwrap();
         assert_eq!(member, ("n1".to_owned(), "127.0.0.1:7400".to_owned()));
         assert!(parse_member("n1").is_err() && parse_member("=x").is_err());

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// A single key, given literally or encoded.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct OneKey {
+pub(crate) struct KeyArg {
     /// Key, used exactly as given
     #[arg(
         value_name = "KEY",
@@ -25,7 +25,7 @@ pub(crate) struct OneKey {
 
 /// One or more keys, given literally or encoded.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct ManyKeys {
+pub(crate) struct KeyArgs {
     /// Keys, used exactly as given
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub keys: Vec<OsString>,
@@ -50,7 +50,7 @@ Examples:
   kvctl get user:42 --explain")]
 pub(crate) struct Get {
     #[command(flatten)]
-    pub keys: ManyKeys,
+    pub keys: KeyArgs,
     /// Number of replicas that must respond, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
@@ -136,7 +136,7 @@ pub(crate) struct Put {
     #[arg(long, value_name = "HEX", group = "value_source")]
     pub value_hex: Option<String>,
     #[command(flatten)]
-    pub causality: Causality,
+    pub causality: ContextOptions,
     /// Write only if the key has no value, otherwise exit 4 (linearizable keyspaces only)
     #[arg(long, conflicts_with_all = ["context", "blind", "resolve", "if_context"])]
     pub if_absent: bool,
@@ -163,7 +163,7 @@ pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
 
 /// Flags that determine which existing values a write replaces.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Causality {
+pub(crate) struct ContextOptions {
     /// Causal context from an earlier get or put; @FILE reads it from a file
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["blind", "resolve"])]
     pub context: Option<String>,
@@ -200,9 +200,9 @@ Examples:
   kvctl delete user:42 --context @c")]
 pub(crate) struct Delete {
     #[command(flatten)]
-    pub keys: ManyKeys,
+    pub keys: KeyArgs,
     #[command(flatten)]
-    pub causality: Causality,
+    pub causality: ContextOptions,
     #[command(flatten)]
     pub quorum: WriteQuorum,
     /// Fail with exit code 3 if a key does not exist
@@ -229,7 +229,7 @@ Examples:
   kvctl -k counters incr requests:ann --ttl 1m")]
 pub(crate) struct Incr {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
     /// Amount to add; may be negative
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
@@ -245,7 +245,7 @@ pub(crate) struct Incr {
 )]
 pub(crate) struct Touch {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
     /// New time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
@@ -257,7 +257,7 @@ pub(crate) struct Touch {
 )]
 pub(crate) struct Exists {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
     /// Number of replicas that must respond, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
@@ -300,7 +300,7 @@ pub(crate) struct Ls {
 )]
 pub(crate) struct Locate {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
 }
 
 #[derive(Debug, Args)]
@@ -352,14 +352,14 @@ pub(crate) struct Load {
     #[arg(long)]
     pub cap_ttl: bool,
     #[command(flatten)]
-    pub integers: Integers,
+    pub integers: IntegerOptions,
     #[command(flatten)]
     pub quorum: WriteQuorum,
 }
 
 // How `load` and `backup restore` treat integers, which may be the parts of a counter.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Integers {
+pub(crate) struct IntegerOptions {
     /// Store several integer values of a key in the source as one value, their sum
     #[arg(long)]
     pub sum_integers: bool,

@@ -1,7 +1,7 @@
 //! Groups the commands by topic in the top-level help, which clap would print as one long list.
 
 use super::Cli;
-use crate::output::table::wrapped;
+use crate::output::table::wrap;
 use clap::{Command, CommandFactory, FromArgMatches};
 use terminal_size::{Width, terminal_size_of};
 
@@ -63,7 +63,7 @@ fn format_entry(root: &Command, command: &Command, width: usize) -> String {
     let padding = " ".repeat(longest - name.len());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let line_break = format!("\n{}", " ".repeat(indent));
-    let description = wrapped(&about, width.saturating_sub(indent)).join(line_break.as_str());
+    let description = wrap(&about, width.saturating_sub(indent)).join(line_break.as_str());
     format!("  {style}{name}{style:#}{padding}  {description}\n")
 }
 

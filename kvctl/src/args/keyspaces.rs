@@ -1,6 +1,6 @@
 //! Arguments of `keyspaces`.
 
-use super::{Propose, parse_ttl};
+use super::{ProposeOptions, parse_ttl};
 use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
@@ -24,7 +24,7 @@ pub(crate) enum Keyspaces {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
-        policy: Policy,
+        policy: KeyspaceOptions,
         /// Maximum value size in bytes [default: 8 MiB]
         #[arg(long, value_name = "BYTES")]
         value_bytes_max: Option<u32>,
@@ -38,13 +38,13 @@ pub(crate) enum Keyspaces {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
-        propose: Propose,
+        propose: ProposeOptions,
     },
 }
 
 /// Settings for a new keyspace.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct Policy {
+pub(crate) struct KeyspaceOptions {
     /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,

@@ -22,7 +22,7 @@ pub(crate) enum Scrub {
 
 /// Filters that select hints.
 #[derive(Debug, clap::Args)]
-pub(crate) struct HintsOf {
+pub(crate) struct HintFilterArgs {
     /// Show only hints stored on this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
@@ -35,7 +35,7 @@ pub(crate) struct HintsOf {
 pub(crate) enum Hints {
     /// List pending hints by storing node and target node
     #[command(after_help = "Examples:\n  kvctl hints list\n  kvctl hints list --for n2 -o json")]
-    List(HintsOf),
+    List(HintFilterArgs),
     /// Pause hint delivery until `hints resume` is run or the node restarts
     Pause {
         /// Pause delivery only on this node

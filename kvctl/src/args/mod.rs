@@ -52,7 +52,7 @@ Exit codes: kvctl help exit-codes";
 #[command(name = "kvctl", version = proto::build::description(), disable_help_subcommand = true, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Cli {
 /// environment, the profile, the top level of the config file, or the built-in default.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// Config file profile to use [env: KVCTL_PROFILE]
     #[arg(long, global = true, value_name = "NAME")]
     pub profile: Option<String>,
@@ -237,11 +237,9 @@ pub(crate) enum Command {
         out_dir: Option<PathBuf>,
     },
     /// Print the JSON Schema of a command's -o json output, or list all schemas
-    #[command(
-        after_help = "Examples:\n  kvctl schema\n  kvctl schema nodes list\n  kvctl schema \
+    #[command(after_help = "Examples:\n  kvctl schema\n  kvctl schema nodes list\n  kvctl schema \
              kvctl.status/v1 | jq .properties.data.properties.verdict\n  kvctl schema \
-             error            # schema of errors printed to stderr"
-    )]
+             error            # schema of errors printed to stderr")]
     Schema {
         /// Command name, such as `nodes list`, or the `schema` field of a JSON document
         #[arg(value_name = "NAME")]
@@ -264,7 +262,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_grammar_holds_together() {
+    fn argument_definitions_are_valid() {
         Cli::command().debug_assert();
     }
 
@@ -281,8 +279,8 @@ mod tests {
     );
 
     #[test]
-    fn the_manual_has_every_command_and_flag() {
-        fn look(command: &clap::Command, group: &str, missing: &mut Vec<String>) {
+    fn manual_mentions_every_command_and_flag() {
+        fn collect_undocumented(command: &clap::Command, group: &str, missing: &mut Vec<String>) {
             for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
                 if !["help", "version"].contains(&flag) && !MANUAL.contains(&format!("--{flag}")) {
                     missing.push(format!("--{flag}"));
@@ -290,19 +288,22 @@ mod tests {
             }
             for command in command.get_subcommands() {
                 let name = command.get_name();
-                let is_it = |line: &str| {
+                let mentions_command = |line: &str| {
                     let mut words = line.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-'));
                     line.contains(&format!("kvctl {group}")) && words.any(|word| word == name)
                 };
-                if !MANUAL.lines().any(is_it) {
+                if !MANUAL.lines().any(mentions_command) {
                     missing.push(format!("{group} {name}"));
                 }
-                look(command, name, missing);
+                collect_undocumented(command, name, missing);
             }
         }
         let mut missing = Vec::new();
-        look(&Cli::command(), "", &mut missing);
-        assert!(missing.is_empty(), "the kvctl reference in docs/reference does not mention {missing:?}");
+        collect_undocumented(&Cli::command(), "", &mut missing);
+        assert!(
+            missing.is_empty(),
+            "the kvctl reference in docs/reference does not mention {missing:?}"
+        );
     }
 
     #[test]

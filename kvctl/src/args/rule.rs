@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rule_is_read_and_named_as_it_is_typed() {
+    fn rules_round_trip_through_parse_and_display() {
         for rule in [
             "healthy",
             "ring-agreed",

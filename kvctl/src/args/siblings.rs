@@ -1,6 +1,6 @@
 //! Arguments of the commands that list and resolve siblings.
 
-use super::{OneKey, WriteQuorum};
+use super::{KeyArg, WriteQuorum};
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
 
@@ -40,7 +40,7 @@ Examples:
   kvctl resolve list:7 --exec 'sort -u' --dry-run")]
 pub(crate) struct Resolve {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
     /// Sibling to keep: its index, `newest` (by the writers' clocks), or a prefix of its SHA-256
     #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_pick, required_unless_present = "exec")]
     pub pick: Option<Pick>,
@@ -68,7 +68,7 @@ Examples:
   EDITOR=nano kvctl edit motd")]
 pub(crate) struct Edit {
     #[command(flatten)]
-    pub key: OneKey,
+    pub key: KeyArg,
     #[command(flatten)]
     pub quorum: WriteQuorum,
 }
@@ -92,9 +92,9 @@ fn parse_pick(text: &str) -> Result<Pick, String> {
             .then(|| Pick::Sha256(digits.to_lowercase()))
             .ok_or_else(|| "expected hex digits after sha256:".to_owned());
     }
-    text.parse()
-        .map(Pick::Number)
-        .map_err(|_| "expected a sibling index, `newest`, or `sha256:` followed by hex digits".to_owned())
+    text.parse().map(Pick::Number).map_err(|_| {
+        "expected a sibling index, `newest`, or `sha256:` followed by hex digits".to_owned()
+    })
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_picked_by_number_age_or_content() {
+    fn sibling_is_picked_by_index_age_or_hash() {
         assert_eq!(parse_pick("0"), Ok(Pick::Number(0)));
         assert_eq!(parse_pick("newest"), Ok(Pick::Newest));
         assert_eq!(parse_pick("sha256:9B1f"), Ok(Pick::Sha256("9b1f".into())));

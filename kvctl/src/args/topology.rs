@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Plan")]
 #[group(id = "apply_flags")]
-pub(crate) struct Apply {
+pub(crate) struct ApplyOptions {
     /// Show the plan without applying it
     #[arg(long)]
     pub dry_run: bool,
@@ -33,12 +33,12 @@ pub(crate) struct Apply {
 
 /// Flags for a change that can be combined with a saved plan.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Propose {
+pub(crate) struct ProposeOptions {
     /// Combine this change with a saved plan and apply both as one operation
     #[arg(long, value_name = "PLAN", help_heading = "Plan")]
     pub from: Option<PathBuf>,
     #[command(flatten)]
-    pub apply: Apply,
+    pub apply: ApplyOptions,
 }
 
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ pub(crate) struct Add {
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]
-    pub propose: Propose,
+    pub propose: ProposeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ pub(crate) struct Remove {
     #[arg(long)]
     pub dead: bool,
     #[command(flatten)]
-    pub propose: Propose,
+    pub propose: ProposeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -111,7 +111,7 @@ pub(crate) struct Replace {
     #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..))]
     pub weight: Option<u32>,
     #[command(flatten)]
-    pub propose: Propose,
+    pub propose: ProposeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -123,15 +123,15 @@ pub(crate) struct Set {
     #[arg(value_name = "NODE")]
     pub node: String,
     #[command(flatten)]
-    pub what: Attributes,
+    pub what: NodeAttributes,
     #[command(flatten)]
-    pub propose: Propose,
+    pub propose: ProposeOptions,
 }
 
 /// The node attributes that `nodes set` can change.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
-pub(crate) struct Attributes {
+pub(crate) struct NodeAttributes {
     /// Weight that determines the node's share of the data relative to other nodes
     #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..))]
     pub weight: Option<u32>,
@@ -200,7 +200,7 @@ pub(crate) struct Rebalance {
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle: Option<u64>,
     #[command(flatten)]
-    pub apply: Apply,
+    pub apply: ApplyOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -216,7 +216,7 @@ pub(crate) enum Quorum {
     )]
     Explain {
         #[command(flatten)]
-        what: Others,
+        what: QuorumOverrides,
     },
     /// Change a keyspace's N, R, W or consistency mode
     #[command(
@@ -226,7 +226,7 @@ pub(crate) enum Quorum {
         #[command(flatten)]
         what: QuorumFlags,
         #[command(flatten)]
-        propose: Propose,
+        propose: ProposeOptions,
     },
     /// Preview the effect of different quorum settings without changing anything
     #[command(
@@ -241,7 +241,7 @@ pub(crate) enum Quorum {
 
 /// Optional overrides for a keyspace's quorum settings.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct Others {
+pub(crate) struct QuorumOverrides {
     /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,
@@ -318,7 +318,7 @@ pub(crate) enum Plan {
         #[arg(value_name = "PLAN")]
         file: PathBuf,
         #[command(flatten)]
-        apply: Apply,
+        apply: ApplyOptions,
     },
     /// Delete a saved plan file
     #[command(after_help = "Examples:\n  kvctl plan discard p.json")]
@@ -400,7 +400,7 @@ pub(crate) enum Ops {
         #[arg(value_name = "OP")]
         op: String,
         #[command(flatten)]
-        apply: Apply,
+        apply: ApplyOptions,
     },
 }
 
@@ -444,7 +444,7 @@ mod tests {
     use clap::error::ErrorKind;
 
     #[test]
-    fn a_name_for_an_operation_is_short_and_plain() {
+    fn op_id_length_and_characters_are_validated() {
         assert_eq!(parse_op_id("deploy-8.12_b"), Ok("deploy-8.12_b".to_owned()));
         for bad in ["", "a b", "ä", &"x".repeat(65)] {
             assert!(parse_op_id(bad).is_err(), "{bad}");
@@ -452,14 +452,16 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_ends_when_nothing_has_moved_for_5_minutes() {
+    fn stall_timeout_defaults_to_5_minutes() {
         let cli = Cli::try_parse_from(["kvctl", "nodes", "remove", "n1"]).unwrap();
-        let Command::Nodes(Nodes::Remove(remove)) = cli.command else { panic!("expected a remove command") };
+        let Command::Nodes(Nodes::Remove(remove)) = cli.command else {
+            panic!("expected a remove command")
+        };
         assert_eq!(remove.propose.apply.stall_timeout, Duration::from_secs(300));
     }
 
     #[test]
-    fn a_change_of_nothing_is_no_change() {
+    fn change_commands_require_at_least_one_option() {
         for line in ["kvctl nodes set n1", "kvctl quorum set", "kvctl plan create"] {
             let refused = Cli::try_parse_from(line.split(' ')).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::MissingRequiredArgument, "{line}");

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_needs_its_unit_and_none_is_no_bound() {
+    fn rate_requires_a_unit_and_none_is_unlimited() {
         for (text, bytes) in [
             ("60MiB/s", 60 << 20),
             ("60MiB", 60 << 20),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_a_percentage_or_a_ratio() {
+    fn ratio_is_a_percentage_or_a_fraction() {
         assert_eq!(parse_ratio("5%"), Ok(0.05));
         assert_eq!(parse_ratio("0.05"), Ok(0.05));
         for bad in ["", "%", "101%", "5", "-1%", "NaN"] {

@@ -2,7 +2,7 @@
 //! Node, keyspace and operation names are fetched from the cluster, and are omitted if that takes
 //! too long.
 
-use crate::args::{Cli, Global};
+use crate::args::{Cli, GlobalArgs};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -17,47 +17,53 @@ use proto::v1::ClusterView;
 use std::time::Duration;
 
 /// Environment variable that the completion script sets to the shell's name.
-const VARIABLE: &str = "KVCTL_COMPLETE";
+const COMPLETE_ENV_VAR: &str = "KVCTL_COMPLETE";
 
 /// Timeout for fetching names, short enough not to interrupt typing.
-const PATIENCE: Duration = Duration::from_millis(300);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Prints the completion script.
 pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
     let known = shells.completer(&shell.to_string());
-    let known = known.ok_or_else(|| Failure::internal("completions are not supported for this shell"))?;
+    let known =
+        known.ok_or_else(|| Failure::internal("completions are not supported for this shell"))?;
     known
-        .write_registration(VARIABLE, "kvctl", "kvctl", "kvctl", &mut script)
+        .write_registration(COMPLETE_ENV_VAR, "kvctl", "kvctl", "kvctl", &mut script)
         .map_err(|error| Failure::internal(error.to_string()))?;
     output::write(&script)?;
     Ok(Exit::Ok)
 }
 
 /// Prints completions if kvctl was invoked by the completion script. Returns whether it was.
-pub(crate) fn answer() -> bool {
-    let asked = CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE);
+pub(crate) fn complete_if_requested() -> bool {
+    let request =
+        CompleteEnv::with_factory(|| with_name_completion(Cli::command())).var(COMPLETE_ENV_VAR);
     // On an error, offer no completions.
-    asked.try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref()).unwrap_or(true)
+    request
+        .try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref())
+        .unwrap_or(true)
 }
 
 /// Adds dynamic completion to the arguments that take a node, keyspace, operation or profile name.
-fn with_names(command: Command) -> Command {
-    let of_keyspaces = command.get_name() == "keyspaces";
-    let command = command.mut_args(|arg| named(arg, false));
+fn with_name_completion(command: Command) -> Command {
+    let is_keyspaces_command = command.get_name() == "keyspaces";
+    let command = command.mut_args(|arg| add_candidates(arg, false));
     command.mut_subcommands(|subcommand| match subcommand.get_name() {
-        "show" | "delete" if of_keyspaces => subcommand.mut_args(|arg| named(arg, true)),
-        _ => with_names(subcommand),
+        "show" | "delete" if is_keyspaces_command => {
+            subcommand.mut_args(|arg| add_candidates(arg, true))
+        }
+        _ => with_name_completion(subcommand),
     })
 }
 
-fn named(arg: Arg, of_keyspaces: bool) -> Arg {
+fn add_candidates(arg: Arg, is_keyspaces_command: bool) -> Arg {
     let names: fn() -> Vec<String> = match arg.get_id().as_str() {
         "node" | "nodes" | "target" | "via" if arg.get_action().takes_values() => nodes,
         "op" | "undo" => operations,
         "keyspace" => keyspaces,
-        "name" if of_keyspaces => keyspaces,
+        "name" if is_keyspaces_command => keyspaces,
         "profile" | "confirm" => profiles,
         _ => return arg,
     };
@@ -66,7 +72,7 @@ fn named(arg: Arg, of_keyspaces: bool) -> Arg {
 }
 
 fn nodes() -> Vec<String> {
-    of_cluster(|view| view.nodes.into_iter().map(|node| node.name).collect())
+    fetch_names(|view| view.nodes.into_iter().map(|node| node.name).collect())
 }
 
 fn keyspaces() -> Vec<String> {
@@ -74,11 +80,11 @@ fn keyspaces() -> Vec<String> {
         let keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         keyspaces.map(|keyspace| keyspace.name).collect()
     };
-    of_cluster(names)
+    fetch_names(names)
 }
 
 fn operations() -> Vec<String> {
-    of_cluster(|view| view.ops.into_iter().map(|op| op.id).collect())
+    fetch_names(|view| view.ops.into_iter().map(|op| op.id).collect())
 }
 
 fn profiles() -> Vec<String> {
@@ -91,22 +97,23 @@ fn profiles() -> Vec<String> {
 }
 
 /// Extracts names from the cluster that the partial command line points to.
-fn of_cluster(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
+fn fetch_names(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     let view = || {
         let words: Vec<String> =
             std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-        let settings = Settings::resolve(&typed(&words), &env).ok()?;
-        let settings = Settings { timeout: PATIENCE, connect_timeout: PATIENCE, ..settings };
+        let settings = Settings::resolve(&parse_connection_flags(&words), &env).ok()?;
+        let settings =
+            Settings { timeout: LOOKUP_TIMEOUT, connect_timeout: LOOKUP_TIMEOUT, ..settings };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let connection = Connection::new(&settings);
-        let asked = async { tokio::time::timeout(PATIENCE, connection.view()).await };
-        runtime.block_on(asked).ok()?.ok()
+        let request = async { tokio::time::timeout(LOOKUP_TIMEOUT, connection.view()).await };
+        runtime.block_on(request).ok()?.ok()
     };
     view().map(names).unwrap_or_default()
 }
 
 /// Parses the connection flags from a partial command line.
-fn typed(words: &[String]) -> Global {
+fn parse_connection_flags(words: &[String]) -> GlobalArgs {
     let all = |flags: &[&str]| {
         let value = |(at, word): (usize, &String)| match word.split_once('=') {
             Some((flag, value)) if flags.contains(&flag) => Some(value.to_owned()),
@@ -116,13 +123,13 @@ fn typed(words: &[String]) -> Global {
         words.iter().enumerate().filter_map(value).filter(|it| !it.is_empty()).collect::<Vec<_>>()
     };
     let last = |flag: &str| all(&[flag]).pop();
-    Global {
+    GlobalArgs {
         profile: last("--profile"),
         endpoint: all(&["--endpoint"]),
         tls_ca: last("--tls-ca").map(Into::into),
         tls_cert: last("--tls-cert").map(Into::into),
         tls_key: last("--tls-key").map(Into::into),
-        ..Global::default()
+        ..GlobalArgs::default()
     }
 }
 
@@ -135,12 +142,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_is_not_finished_leads_to_its_cluster() {
+    fn connection_flags_are_parsed_from_a_partial_line() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let flags =
-            typed(&words("kvctl nodes --endpoint a:1 show --endpoint=b:2 --profile prod n"));
+        let flags = parse_connection_flags(&words(
+            "kvctl nodes --endpoint a:1 show --endpoint=b:2 --profile prod n",
+        ));
         assert_eq!(flags.endpoint, ["a:1", "b:2"]);
         assert_eq!(flags.profile.as_deref(), Some("prod"));
-        assert_eq!(typed(&words("kvctl --profile")).profile, None);
+        assert_eq!(parse_connection_flags(&words("kvctl --profile")).profile, None);
     }
 }

@@ -22,7 +22,7 @@ fn exit_codes(stdout: Stream) -> String {
     for (exit, meaning) in MEANINGS {
         table.row(vec![(exit as u8).to_string().into(), meaning.into()]);
     }
-    table.shown(false, stdout)
+    table.render(false, stdout)
 }
 
 /// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`

@@ -16,7 +16,7 @@ use crate::args::{
     Backup, Certs, Cluster, Command, Compact, Debug, Gc, Hints, Keyspaces, Nodes, Plan, Quorum,
     Repair, Ring, Scrub, Siblings,
 };
-use crate::config::{Settings, TIMEOUT};
+use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -28,30 +28,30 @@ use cluster::{
 use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, touch};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use maintenance::jobs::{self, Wanted};
+use maintenance::jobs::{self, JobAction};
 use maintenance::{certs, hints};
 use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
 use topology::{init, keyspaces, members, ops, plan, quorum};
 
-type Running<'a> = BoxFuture<'a, Result<Exit, Failure>>;
+type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 
 /// Runs one command.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
-    let served = formats(&command);
-    if let Some(typed) = settings.typed_format {
-        check_format(typed, served)?;
+    let supported = supported_formats(&command);
+    if let Some(typed) = settings.format_flag {
+        check_format(typed, supported)?;
     }
-    let settings = patient(in_a_form_of(served, settings), &command);
+    let settings = cap_request_timeout(with_supported_format(supported, settings), &command);
     let connection = Connection::new(&settings);
     let done = dispatch(&settings, &connection, command).await;
     // An error response such as "key not found" also shows that the cluster is reachable.
-    connection.remember().await;
+    connection.refresh_seed_cache().await;
     done
 }
 
 /// Returns the output formats that a command supports. `table` also covers output without columns,
 /// such as a value or no output at all.
-fn formats(command: &Command) -> &'static [Format] {
+fn supported_formats(command: &Command) -> &'static [Format] {
     use Format::{Json, Jsonl, Name, Raw, Svg, Table, Tsv, Wide};
     match command {
         Command::Get(_) => &[Table, Json, Jsonl, Raw],
@@ -84,29 +84,29 @@ fn formats(command: &Command) -> &'static [Format] {
     }
 }
 
-fn check_format(typed: Format, served: &[Format]) -> Result<(), Failure> {
-    if served.contains(&typed) {
+fn check_format(typed: Format, supported: &[Format]) -> Result<(), Failure> {
+    if supported.contains(&typed) {
         return Ok(());
     }
     let name = |format: &Format| {
         let name = format.to_possible_value();
         name.map(|name| name.get_name().to_owned()).unwrap_or_default()
     };
-    let served: Vec<String> = served.iter().map(name).collect();
+    let supported: Vec<String> = supported.iter().map(name).collect();
     let what = format!("this command does not support -o {}", name(&typed));
-    Err(Failure::usage(what).why(format!("supported formats: {}", served.join(", "))))
+    Err(Failure::usage(what).why(format!("supported formats: {}", supported.join(", "))))
 }
 
 /// Falls back to `table` if the command does not support the configured format. A JSON format is
 /// kept, because it still applies to errors.
-fn in_a_form_of(served: &[Format], settings: Settings) -> Settings {
-    let keeps = served.contains(&settings.format) || settings.format.is_json();
+fn with_supported_format(supported: &[Format], settings: Settings) -> Settings {
+    let keeps = supported.contains(&settings.format) || settings.format.is_json();
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }
 }
 
 /// Caps the per-request timeout for commands that wait. Their `--timeout` limits the total wait,
 /// and without the cap one hung node could use all of it.
-fn patient(settings: Settings, command: &Command) -> Settings {
+fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,
         Command::Check(_) | Command::Rebalance(_) | Command::Plan(_) | Command::Ops(_)
@@ -114,7 +114,7 @@ fn patient(settings: Settings, command: &Command) -> Settings {
         || matches!(command, Command::Keyspaces(Keyspaces::Delete { .. }))
         || matches!(command, Command::Quorum(Quorum::Set { .. }));
     match waits {
-        true => Settings { timeout: settings.timeout.min(TIMEOUT), ..settings },
+        true => Settings { timeout: settings.timeout.min(DEFAULT_TIMEOUT), ..settings },
         false => settings,
     }
 }
@@ -124,7 +124,7 @@ fn dispatch<'a>(
     settings: &'a Settings,
     connection: &'a Connection,
     command: Command,
-) -> Running<'a> {
+) -> CommandFuture<'a> {
     match command {
         Command::Get(args) => get::run(settings, connection, args).boxed(),
         Command::Put(args) => put::run(settings, connection, args).boxed(),
@@ -158,7 +158,7 @@ fn dispatch<'a>(
         Command::Ring(Ring::History) => history::run(settings, connection).boxed(),
         Command::Ring(Ring::Export) => export::run(settings, connection).boxed(),
         Command::Ring(Ring::Show { node, lagging, by }) => {
-            ring::show(settings, connection, by, ring::Which { node, lagging }).boxed()
+            ring::show(settings, connection, by, ring::PartitionFilter { node, lagging }).boxed()
         }
         Command::Keyspaces(command) => keyspaces_command(settings, connection, command),
         Command::Quorum(command) => quorum::run(settings, connection, command).boxed(),
@@ -166,10 +166,10 @@ fn dispatch<'a>(
         Command::Plan(command) => plan::run(settings, connection, command).boxed(),
         Command::Ops(command) => ops::run(settings, connection, command).boxed(),
         Command::Scrub(Scrub::Start { node }) => {
-            jobs::run::<ScrubView>(settings, connection, Wanted::Start, node).boxed()
+            jobs::run::<ScrubView>(settings, connection, JobAction::Start, node).boxed()
         }
         Command::Scrub(Scrub::Status { node }) => {
-            jobs::run::<ScrubView>(settings, connection, Wanted::Status, node).boxed()
+            jobs::run::<ScrubView>(settings, connection, JobAction::Status, node).boxed()
         }
         Command::Hints(action) => {
             let (action, node, target) = match action {
@@ -179,27 +179,27 @@ fn dispatch<'a>(
                 Hints::Replay { node } => (HintAction::Replay, node, None),
                 Hints::Drop { node, target } => (HintAction::Drop, node, Some(target)),
             };
-            hints::run(settings, connection, action, hints::Which { node, target }).boxed()
+            hints::run(settings, connection, action, hints::HintFilter { node, target }).boxed()
         }
         Command::Gc(Gc::Run { node }) => {
-            jobs::run::<GcView>(settings, connection, Wanted::Start, node).boxed()
+            jobs::run::<GcView>(settings, connection, JobAction::Start, node).boxed()
         }
         Command::Gc(Gc::Status { node }) => {
-            jobs::run::<GcView>(settings, connection, Wanted::Status, node).boxed()
+            jobs::run::<GcView>(settings, connection, JobAction::Status, node).boxed()
         }
         Command::Certs(Certs::List { node }) => certs::list(settings, connection, node).boxed(),
         Command::Certs(Certs::Reload { node }) => certs::reload(settings, connection, node).boxed(),
         Command::Compact(Compact::Start { node }) => {
-            jobs::run::<CompactView>(settings, connection, Wanted::Start, node).boxed()
+            jobs::run::<CompactView>(settings, connection, JobAction::Start, node).boxed()
         }
         Command::Compact(Compact::Status { node }) => {
-            jobs::run::<CompactView>(settings, connection, Wanted::Status, node).boxed()
+            jobs::run::<CompactView>(settings, connection, JobAction::Status, node).boxed()
         }
         Command::Repair(Repair::Start { node }) => {
-            jobs::run::<RepairView>(settings, connection, Wanted::Start, node).boxed()
+            jobs::run::<RepairView>(settings, connection, JobAction::Start, node).boxed()
         }
         Command::Repair(Repair::Status { node }) => {
-            jobs::run::<RepairView>(settings, connection, Wanted::Status, node).boxed()
+            jobs::run::<RepairView>(settings, connection, JobAction::Status, node).boxed()
         }
         Command::Debug(Debug::Bundle) => debug::bundle(settings, connection).boxed(),
         Command::Cluster(Cluster::Init(args)) => init::run(settings, args).boxed(),
@@ -217,7 +217,7 @@ fn nodes_command<'a>(
     settings: &'a Settings,
     connection: &'a Connection,
     command: Nodes,
-) -> Running<'a> {
+) -> CommandFuture<'a> {
     match command {
         Nodes::List { state, zone, sort } => {
             nodes::list(settings, connection, state, zone, sort).boxed()
@@ -239,7 +239,7 @@ fn keyspaces_command<'a>(
     settings: &'a Settings,
     connection: &'a Connection,
     command: Keyspaces,
-) -> Running<'a> {
+) -> CommandFuture<'a> {
     match command {
         Keyspaces::List => keyspaces::list(settings, connection).boxed(),
         Keyspaces::Show { name } => {

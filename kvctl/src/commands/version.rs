@@ -5,7 +5,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -41,10 +41,10 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         table.row(vec!["protocol".into(), level.to_string().into(), "cluster".into()]);
     }
     let envelope = match &view {
-        Some(view) => Envelope::of_view("kvctl.version/v1", view, version),
-        None => Envelope::bare("kvctl.version/v1", version),
+        Some(view) => Envelope::from_view("kvctl.version/v1", view, version),
+        None => Envelope::without_cluster("kvctl.version/v1", version),
     };
-    let answer = Answer {
+    let answer = CommandResult {
         envelope: &envelope,
         heading: String::new(),
         table,

@@ -16,7 +16,7 @@ use proto::v1::ClusterView;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
-use table::{Table, wrapped};
+use table::{Table, wrap};
 
 /// The JSON envelope around every result that describes a cluster.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -41,7 +41,7 @@ pub(crate) struct ClusterName {
 
 impl<T> Envelope<T> {
     /// Creates an envelope with the metadata of a cluster view.
-    pub(crate) fn of_view(schema: &'static str, view: &ClusterView, data: T) -> Self {
+    pub(crate) fn from_view(schema: &'static str, view: &ClusterView, data: T) -> Self {
         Self {
             schema,
             cluster: Some(ClusterName { name: view.name.clone(), id: hex(&view.id) }),
@@ -53,7 +53,7 @@ impl<T> Envelope<T> {
     }
 
     /// Creates an envelope without cluster metadata.
-    pub(crate) fn bare(schema: &'static str, data: T) -> Self {
+    pub(crate) fn without_cluster(schema: &'static str, data: T) -> Self {
         Self {
             schema,
             cluster: None,
@@ -66,7 +66,7 @@ impl<T> Envelope<T> {
 }
 
 /// A command's result in all of its output formats.
-pub(crate) struct Answer<'a, T> {
+pub(crate) struct CommandResult<'a, T> {
     pub envelope: &'a Envelope<T>,
     /// Text printed above the table in human-readable output.
     pub heading: String,
@@ -75,7 +75,7 @@ pub(crate) struct Answer<'a, T> {
     pub names: Vec<String>,
 }
 
-impl<T: Serialize> Answer<'_, T> {
+impl<T: Serialize> CommandResult<'_, T> {
     /// Prints the result in the selected format.
     pub(crate) fn print(&self, settings: &Settings) -> Result<(), Failure> {
         write(self.text(settings)?.as_bytes())
@@ -112,40 +112,40 @@ fn render(
     names: &[String],
 ) -> Result<String, Failure> {
     Ok(match settings.format {
-        Format::Json => pretty(envelope)?,
-        Format::Jsonl => lines(envelope)?,
+        Format::Json => json_pretty(envelope)?,
+        Format::Jsonl => json_lines(envelope)?,
         Format::Tsv => table.tsv(),
         Format::Name => names.iter().map(|name| format!("{name}\n")).collect(),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
             let heading = match settings.stdout.columns {
-                Some(columns) => sentences(heading, columns),
+                Some(columns) => wrap_heading(heading, columns),
                 None => heading.to_owned(),
             };
-            heading + &table.shown(settings.format == Format::Wide, settings.stdout)
+            heading + &table.render(settings.format == Format::Wide, settings.stdout)
         }
     })
 }
 
 /// Wraps lines at word boundaries to fit the terminal. Indented lines are left unchanged because
 /// they are diagrams or commands to copy.
-fn sentences(text: &str, columns: usize) -> String {
+fn wrap_heading(text: &str, columns: usize) -> String {
     let stays = |line: &str| line.starts_with(' ') || screen::width(line) <= columns;
     let line = |line: &str| match stays(line) {
         true => format!("{line}\n"),
-        false => wrapped(line, columns.saturating_sub(2)).join("\n  ") + "\n",
+        false => wrap(line, columns.saturating_sub(2)).join("\n  ") + "\n",
     };
     text.lines().map(line).collect()
 }
 
 /// Serializes a value as an indented JSON document with a trailing newline.
-pub(crate) fn pretty(value: Erased<'_>) -> Result<String, Failure> {
+pub(crate) fn json_pretty(value: Erased<'_>) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Serializes a value as one line of JSON. This is generic because `dump` calls it for every
 /// record.
-pub(crate) fn one_line(value: &impl Serialize) -> Result<String, Failure> {
+pub(crate) fn json_line(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
@@ -153,8 +153,8 @@ pub(crate) fn one_line(value: &impl Serialize) -> Result<String, Failure> {
 /// Prints a value as JSON or JSONL, depending on the selected format.
 pub(crate) fn print_json(settings: &Settings, value: Erased<'_>) -> Result<(), Failure> {
     let text = match settings.format {
-        Format::Jsonl => one_line(&value)?,
-        _ => pretty(value)?,
+        Format::Jsonl => json_line(&value)?,
+        _ => json_pretty(value)?,
     };
     write(text.as_bytes())
 }
@@ -172,18 +172,18 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
 /// Prints an informational message on stderr, ignoring write errors.
 pub(crate) fn note(settings: &Settings, text: &str) {
     if !settings.quiet {
-        let _ = writeln!(io::stderr(), "{}", printable(&advice::here(text)));
+        let _ = writeln!(io::stderr(), "{}", printable(&advice::with_current_flags(text)));
     }
 }
 
 /// Returns whether errors should be JSON, for errors that occur before the arguments are parsed.
-pub(crate) fn json_wanted() -> bool {
+pub(crate) fn is_json_requested() -> bool {
     let args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    asks_for_json(&args, std::env::var("KVCTL_OUTPUT").ok().as_deref())
+    args_request_json(&args, std::env::var("KVCTL_OUTPUT").ok().as_deref())
 }
 
-fn asks_for_json(args: &[String], env: Option<&str>) -> bool {
+fn args_request_json(args: &[String], env: Option<&str>) -> bool {
     let json = |format: &str| format == "json" || format == "jsonl";
     let flag = args.iter().enumerate().find_map(|(at, arg)| match arg.as_str() {
         "-o" | "--output" => args.get(at + 1).map(String::as_str),
@@ -195,12 +195,12 @@ fn asks_for_json(args: &[String], env: Option<&str>) -> bool {
 }
 
 /// Serializes a list as one line per element, and any other result as its envelope on one line.
-fn lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
+fn json_lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
     let data = serde_json::to_value(envelope.data)
         .map_err(|error| Failure::internal(error.to_string()))?;
     match data {
-        serde_json::Value::Array(elements) => elements.iter().map(one_line).collect(),
-        _ => one_line(envelope),
+        serde_json::Value::Array(elements) => elements.iter().map(json_line).collect(),
+        _ => json_line(envelope),
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
             layout: Some(LayoutRef { depth: 118, ..Default::default() }),
             ..Default::default()
         };
-        let envelope = Envelope::of_view("kvctl.test/v1", &view, [1, 2]);
+        let envelope = Envelope::from_view("kvctl.test/v1", &view, [1, 2]);
         assert_eq!(
             serde_json::to_value(&envelope).unwrap(),
             serde_json::json!({
@@ -231,26 +231,26 @@ mod tests {
                 "data": [1, 2],
             })
         );
-        assert_eq!(lines(&envelope.erased()).unwrap(), "1\n2\n");
-        let bare = serde_json::to_value(Envelope::bare("kvctl.test/v1", "x")).unwrap();
+        assert_eq!(json_lines(&envelope.erased()).unwrap(), "1\n2\n");
+        let bare = serde_json::to_value(Envelope::without_cluster("kvctl.test/v1", "x")).unwrap();
         assert!(bare.get("cluster").is_none() && bare.get("ring").is_none());
     }
 
     #[test]
-    fn sentences_are_broken_between_words_and_commands_are_not() {
+    fn prose_is_wrapped_but_commands_are_not() {
         let text = "\x1b[33mDEGRADED\x1b[0m  n3 down: reads ok\n  next  kvctl nodes show n3\n";
         assert_eq!(
-            sentences(text, 20),
+            wrap_heading(text, 20),
             "\x1b[33mDEGRADED\x1b[0m  n3 down:\n  reads ok\n  next  kvctl nodes show n3\n"
         );
-        assert_eq!(sentences(text, 80), text);
+        assert_eq!(wrap_heading(text, 80), text);
     }
 
     #[test]
-    fn json_is_noticed_before_the_arguments_are_understood() {
+    fn json_format_is_detected_before_argument_parsing() {
         let asks = |line: &str, env| {
             let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            asks_for_json(&args, env)
+            args_request_json(&args, env)
         };
         assert!(asks("kvctl -o json", None) && asks("kvctl -ojsonl", None));
         assert!(asks("kvctl --output=json", None) && asks("kvctl", Some("json")));

@@ -9,10 +9,10 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 /// Maximum interval between progress lines.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const LINE_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Progress, in percent, after which a line is printed early.
-const LINE_EVERY_PERCENT: u64 = 5;
-const LINE_AT_MOST_EVERY: Duration = Duration::from_secs(1);
+const LINE_PERCENT_STEP: u64 = 5;
+const LINE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Running totals of a bulk command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,10 +31,10 @@ pub(crate) struct Tally {
 /// The progress display of a bulk command.
 pub(crate) struct Progress {
     verb: &'static str,
-    shown: Shown,
+    mode: ProgressMode,
     total: Option<u64>,
     started: Instant,
-    pace: LineThrottle,
+    throttle: LineThrottle,
 }
 
 /// A rate limiter for progress lines, which shows regular progress without flooding the output.
@@ -50,10 +50,10 @@ impl LineThrottle {
     }
 
     /// Returns whether a line should be printed now, and if so records it as printed.
-    pub(crate) fn due(&mut self, percent: u64) -> bool {
+    pub(crate) fn should_print(&mut self, percent: u64) -> bool {
         let waited = self.last_line.elapsed();
-        let further = percent >= self.last_percent + LINE_EVERY_PERCENT;
-        if waited < LINE_AT_MOST_EVERY || (waited < LINE_EVERY && !further) {
+        let further = percent >= self.last_percent + LINE_PERCENT_STEP;
+        if waited < LINE_INTERVAL_MIN || (waited < LINE_INTERVAL_MAX && !further) {
             return false;
         }
         *self = Self { last_line: Instant::now(), last_percent: percent };
@@ -61,54 +61,54 @@ impl LineThrottle {
     }
 }
 
-enum Shown {
+enum ProgressMode {
     Bar(ProgressBar),
     Lines,
-    Nothing,
+    Hidden,
 }
 
 impl Progress {
     /// Creates a progress display. `total` is the size of the source, if known.
     pub(crate) fn new(settings: &Settings, verb: &'static str, total: Option<u64>) -> Self {
         let shown = if settings.quiet {
-            Shown::Nothing
+            ProgressMode::Hidden
         } else if io::stderr().is_terminal() {
-            Shown::Bar(bar(settings, total))
+            ProgressMode::Bar(bar(settings, total))
         } else {
-            Shown::Lines
+            ProgressMode::Lines
         };
         Self {
             verb,
-            shown,
+            mode: shown,
             total: total.filter(|total| *total > 0),
             started: Instant::now(),
-            pace: LineThrottle::new(),
+            throttle: LineThrottle::new(),
         }
     }
 
     /// Shows the current totals.
     pub(crate) fn show(&mut self, tally: &Tally) {
-        match &self.shown {
-            Shown::Bar(bar) => {
+        match &self.mode {
+            ProgressMode::Bar(bar) => {
                 bar.set_position(tally.source_bytes);
                 bar.set_message(format!("{} keys, {} failed", tally.keys, tally.failed));
             }
-            Shown::Lines => self.line(tally),
-            Shown::Nothing => {}
+            ProgressMode::Lines => self.line(tally),
+            ProgressMode::Hidden => {}
         }
     }
 
     /// Hides the progress bar while `print` runs.
-    pub(crate) fn aside<T>(&self, print: impl FnOnce() -> T) -> T {
-        match &self.shown {
-            Shown::Bar(bar) => bar.suspend(print),
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        match &self.mode {
+            ProgressMode::Bar(bar) => bar.suspend(print),
             _ => print(),
         }
     }
 
     /// Removes the progress bar and returns the elapsed time.
     pub(crate) fn finish(&self) -> Duration {
-        if let Shown::Bar(bar) = &self.shown {
+        if let ProgressMode::Bar(bar) = &self.mode {
             bar.finish_and_clear();
         }
         self.started.elapsed()
@@ -116,7 +116,7 @@ impl Progress {
 
     fn line(&mut self, tally: &Tally) {
         let percent = self.total.map_or(0, |total| tally.source_bytes * 100 / total);
-        if !self.pace.due(percent) {
+        if !self.throttle.should_print(percent) {
             return;
         }
         let elapsed = self.started.elapsed();
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_how_much_how_fast_and_how_long_yet() {
+    fn progress_line_shows_amount_rate_and_eta() {
         let tally = Tally { keys: 512, bytes: 1 << 20, source_bytes: 1 << 20, ..Tally::default() };
         let text = line("load", &tally, Some(4 << 20), Duration::from_secs(1));
         assert_eq!(text, "load 512 keys 1.0 MiB 1.0 MiB/s 25% eta=3s failed=0");

@@ -19,18 +19,19 @@ impl Screen {
             let _ = write!(sent, "\x1b[{}A", self.rows);
         }
         sent += "\r\x1b[J";
-        let room = height.saturating_sub(1).max(1);
+        let available_rows = height.saturating_sub(1).max(1);
         let (mut rows, lines) = (0, text.lines().count());
         for (at, line) in text.lines().enumerate() {
-            let takes = width(line).div_ceil(columns.max(1)).max(1);
+            let line_rows = width(line).div_ceil(columns.max(1)).max(1);
             let is_last = at + 1 == lines;
-            if rows + takes > room || (!is_last && rows + takes == room) {
+            if rows + line_rows > available_rows || (!is_last && rows + line_rows == available_rows)
+            {
                 let _ = writeln!(sent, "({} more lines)", lines - at);
                 rows += 1;
                 break;
             }
             let _ = writeln!(sent, "{line}");
-            rows += takes;
+            rows += line_rows;
         }
         self.rows = rows;
         sent
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stood_there_is_taken_away_and_nothing_else() {
+    fn redraw_erases_only_the_previous_text() {
         let mut screen = Screen::default();
         assert_eq!(screen.draw("one\ntwo\n", 80, 24), "\r\x1b[Jone\ntwo\n");
         assert_eq!(screen.draw("three\n", 80, 24), "\x1b[2A\r\x1b[Jthree\n");
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn it_never_scrolls() {
+    fn redraw_never_scrolls() {
         let text = "line\n".repeat(10);
         for height in 2..14 {
             let mut screen = Screen::default();

@@ -9,10 +9,10 @@ use unicode_width::UnicodeWidthStr;
 const GAP: usize = 2;
 
 /// Minimum width to which a column is wrapped before another column is dropped.
-const ROOM_FOR_WORDS: usize = 32;
+const WRAP_WIDTH: usize = 32;
 
 /// Minimum width to which a column is wrapped once no more columns can be dropped.
-const LEAST_ROOM_FOR_WORDS: usize = 8;
+const WRAP_WIDTH_MIN: usize = 8;
 
 /// A table with a header row. Wide columns are omitted from the default format.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
     /// Titles of the columns that may be dropped on a narrow terminal, least important first.
-    spare: &'static [&'static str],
+    optional_columns: &'static [&'static str],
 }
 
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ impl Tone {
 
 impl Cell {
     /// Creates a coloured cell.
-    pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Self {
+    pub(crate) fn with_tone(text: impl Into<String>, tone: Tone) -> Self {
         Self { text: crate::printable::printable(&text.into()), tsv_text: None, tone }
     }
 
@@ -74,7 +74,7 @@ impl Cell {
 
     /// Applies `change` to both the displayed text and the TSV text.
     fn map_text(self, change: impl Fn(&str) -> String) -> Self {
-        let cell = Self::toned(change(&self.text), self.tone);
+        let cell = Self::with_tone(change(&self.text), self.tone);
         match &self.tsv_text {
             Some(text) => cell.with_tsv_text(&change(text)),
             None => cell,
@@ -82,24 +82,24 @@ impl Cell {
     }
 
     /// Appends a comma and more text to the cell.
-    pub(crate) fn and(self, more: &str) -> Self {
+    pub(crate) fn append(self, more: &str) -> Self {
         self.map_text(|text| format!("{text}, {more}"))
     }
 
     /// Changes the cell's colour.
-    pub(crate) fn marked(self, tone: Tone) -> Self {
+    pub(crate) fn recolor(self, tone: Tone) -> Self {
         Self { tone, ..self }
     }
 
     /// Prepends a name to the cell's text.
-    pub(crate) fn after(self, name: &str) -> Self {
+    pub(crate) fn prefixed_with(self, name: &str) -> Self {
         self.map_text(|text| format!("{name} {text}"))
     }
 }
 
 impl<T: Into<String>> From<T> for Cell {
     fn from(text: T) -> Self {
-        Self::toned(text, Tone::Plain)
+        Self::with_tone(text, Tone::Plain)
     }
 }
 
@@ -110,12 +110,12 @@ impl Table {
             Some(title) => Column { title: title.into(), tsv_name: None, wide: true },
             None => Column { title: (*title).into(), tsv_name: None, wide: false },
         });
-        Self { columns: columns.collect(), rows: Vec::new(), spare: &[] }
+        Self { columns: columns.collect(), rows: Vec::new(), optional_columns: &[] }
     }
 
     /// Sets the columns that may be dropped on a narrow terminal, least important first.
-    pub(crate) fn sparing(self, spare: &'static [&'static str]) -> Self {
-        Self { spare, ..self }
+    pub(crate) fn with_optional_columns(self, spare: &'static [&'static str]) -> Self {
+        Self { optional_columns: spare, ..self }
     }
 
     /// Sets the name that the column titled `title` has in TSV output. Scripts depend on that name,
@@ -144,37 +144,37 @@ impl Table {
     }
 
     /// Renders the table for display. It is fitted to the terminal width unless `wide` is set.
-    pub(crate) fn shown(&self, wide: bool, on: Stream) -> String {
+    pub(crate) fn render(&self, wide: bool, on: Stream) -> String {
         match on.columns {
-            Some(columns) if !wide => self.fitted(columns, on.color),
-            _ => self.aligned(wide, on.color),
+            Some(columns) if !wide => self.render_fitted(columns, on.color),
+            _ => self.render_aligned(wide, on.color),
         }
     }
 
     /// Renders the table with aligned columns and no width limit.
-    pub(crate) fn aligned(&self, wide: bool, color: bool) -> String {
+    pub(crate) fn render_aligned(&self, wide: bool, color: bool) -> String {
         let shown: Vec<usize> =
             (0..self.columns.len()).filter(|at| wide || !self.columns[*at].wide).collect();
         let widths: Vec<usize> = shown.iter().map(|at| self.width(*at)).collect();
-        self.with_columns(&shown, &widths, color)
+        self.render_columns(&shown, &widths, color)
     }
 
     /// Renders the table to fit the given width, by dropping optional columns and wrapping text.
-    fn fitted(&self, room: usize, color: bool) -> String {
+    fn render_fitted(&self, available: usize, color: bool) -> String {
         let mut shown: Vec<usize> =
             (0..self.columns.len()).filter(|at| !self.columns[*at].wide).collect();
         let all = shown.len();
-        for title in self.spare {
-            if self.widths(&shown, room, ROOM_FOR_WORDS).is_some() {
+        for title in self.optional_columns {
+            if self.widths(&shown, available, WRAP_WIDTH).is_some() {
                 break;
             }
             shown.retain(|at| self.columns[*at].title != *title);
         }
         let widths = self
-            .widths(&shown, room, ROOM_FOR_WORDS)
-            .or_else(|| self.widths(&shown, room, LEAST_ROOM_FOR_WORDS))
+            .widths(&shown, available, WRAP_WIDTH)
+            .or_else(|| self.widths(&shown, available, WRAP_WIDTH_MIN))
             .unwrap_or_else(|| shown.iter().map(|at| self.width(*at)).collect());
-        let text = self.with_columns(&shown, &widths, color);
+        let text = self.render_columns(&shown, &widths, color);
         match all - shown.len() {
             0 => text,
             1 => text + "(1 more column with -o wide)\n",
@@ -183,10 +183,11 @@ impl Table {
     }
 
     /// Returns the column widths that fit the available width, or `None` if the columns cannot fit.
-    fn widths(&self, shown: &[usize], room: usize, for_words: usize) -> Option<Vec<usize>> {
-        let mut widths: Vec<usize> = shown.iter().map(|at| self.least(*at, for_words)).collect();
+    fn widths(&self, shown: &[usize], available: usize, wrap_width: usize) -> Option<Vec<usize>> {
+        let mut widths: Vec<usize> =
+            shown.iter().map(|at| self.min_width(*at, wrap_width)).collect();
         let taken = widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1);
-        let mut left = room.checked_sub(taken)?;
+        let mut left = available.checked_sub(taken)?;
         for (width, at) in widths.iter_mut().zip(shown) {
             let more = (self.width(*at) - *width).min(left);
             *width += more;
@@ -201,9 +202,9 @@ impl Table {
     }
 
     /// Returns the width that a column needs if its text is wrapped at `wrap_width`.
-    fn least(&self, at: usize, for_words: usize) -> usize {
+    fn min_width(&self, at: usize, wrap_width: usize) -> usize {
         let word = |text: &str| text.split(' ').map(UnicodeWidthStr::width).max().unwrap_or(0);
-        let least = |text: &str| text.width().min(for_words.max(word(text)));
+        let least = |text: &str| text.width().min(wrap_width.max(word(text)));
         self.texts(at).map(least).max().unwrap_or(0)
     }
 
@@ -212,12 +213,12 @@ impl Table {
         title.chain(self.rows.iter().map(move |row| row[at].text.as_str()))
     }
 
-    fn with_columns(&self, shown: &[usize], widths: &[usize], color: bool) -> String {
+    fn render_columns(&self, shown: &[usize], widths: &[usize], color: bool) -> String {
         let titles = shown.iter().map(|at| (self.columns[*at].title.as_ref(), "\x1b[2m"));
-        let mut text = lines(titles, widths, color);
+        let mut text = render_row(titles, widths, color);
         for row in &self.rows {
             let cells = shown.iter().map(|at| (row[*at].text.as_str(), row[*at].tone.sequence()));
-            text += &lines(cells, widths, color);
+            text += &render_row(cells, widths, color);
         }
         text
     }
@@ -244,13 +245,13 @@ impl Table {
 }
 
 /// Renders a row, using as many lines as its tallest cell needs.
-fn lines<'a>(
+fn render_row<'a>(
     cells: impl Iterator<Item = (&'a str, &'a str)>,
     widths: &[usize],
     color: bool,
 ) -> String {
     let cells: Vec<(Vec<&str>, &str)> =
-        cells.zip(widths).map(|((text, tone), width)| (wrapped(text, *width), tone)).collect();
+        cells.zip(widths).map(|((text, tone), width)| (wrap(text, *width), tone)).collect();
     let height = cells.iter().map(|(lines, _)| lines.len()).max().unwrap_or(0);
     let mut row = String::new();
     for at in 0..height {
@@ -273,7 +274,7 @@ fn lines<'a>(
 }
 
 /// Wraps text at word boundaries into lines no longer than `width`.
-pub(crate) fn wrapped(text: &str, width: usize) -> Vec<&str> {
+pub(crate) fn wrap(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let (mut begin, mut end) = (0, 0);
     for (space, _) in text.match_indices(' ').chain([(text.len(), "")]) {
@@ -294,78 +295,78 @@ mod tests {
     fn table() -> Table {
         let mut table = Table::new(&["NODE", "+UID", "STATE"]);
         table.row(vec!["n1".into(), "ab".into(), "up".into()]);
-        table.row(vec!["节点2".into(), "cd".into(), Cell::toned("down", Tone::Alarm)]);
+        table.row(vec!["节点2".into(), "cd".into(), Cell::with_tone("down", Tone::Alarm)]);
         table
     }
 
     #[test]
-    fn columns_line_up_whatever_the_width_of_the_letters() {
-        assert_eq!(table().aligned(false, false), "NODE   STATE\nn1     up\n节点2  down\n");
+    fn columns_align_with_wide_characters() {
+        assert_eq!(table().render_aligned(false, false), "NODE   STATE\nn1     up\n节点2  down\n");
         assert_eq!(
-            table().aligned(true, false),
+            table().render_aligned(true, false),
             "NODE   UID  STATE\nn1     ab   up\n节点2  cd   down\n"
         );
     }
 
     #[test]
-    fn a_narrow_terminal_does_without_what_can_be_spared_and_says_so() {
+    fn narrow_terminal_drops_optional_columns_and_reports_it() {
         let mut table = Table::new(&["NODE", "ZONE", "KEYS", "+UID", "ADDRESS"]);
         table.row(["n1", "a", "12", "ab", "10.0.0.1:7400"].map(Cell::from).into());
-        let table = table.sparing(&["KEYS", "ADDRESS"]);
-        let all = table.aligned(false, false);
+        let table = table.with_optional_columns(&["KEYS", "ADDRESS"]);
+        let all = table.render_aligned(false, false);
         let width = all.lines().map(str::len).max().unwrap();
-        assert_eq!(table.fitted(width, false), all);
+        assert_eq!(table.render_fitted(width, false), all);
         assert_eq!(
-            table.fitted(width - 1, false),
+            table.render_fitted(width - 1, false),
             "NODE  ZONE  ADDRESS\nn1    a     10.0.0.1:7400\n(1 more column with -o wide)\n"
         );
         let least = "NODE  ZONE\nn1    a\n(2 more columns with -o wide)\n";
-        assert_eq!(table.fitted(24, false), least);
-        assert_eq!(table.fitted(1, false), least, "required columns must remain");
+        assert_eq!(table.render_fitted(24, false), least);
+        assert_eq!(table.render_fitted(1, false), least, "required columns must remain");
     }
 
     #[test]
-    fn words_run_on_over_several_lines_before_a_column_is_left_out() {
+    fn text_wraps_before_a_column_is_dropped() {
         let mut table = Table::new(&["RING", "WHAT", "BY"]);
         let what = "keyspace default N=3 R=2 W=3 sloppy \u{2192} default N=3 R=2 W=2 sloppy";
         table.row(["7", what, "ann"].map(Cell::from).into());
         table.row(["6", "n1 weight 1", "bo"].map(Cell::from).into());
-        let table = table.sparing(&["BY"]);
+        let table = table.with_optional_columns(&["BY"]);
         assert_eq!(
-            table.fitted(50, false),
+            table.render_fitted(50, false),
             "RING  WHAT                                     BY\n\
              7     keyspace default N=3 R=2 W=3 sloppy \u{2192}    ann\n\
              \u{20}     default N=3 R=2 W=2 sloppy\n\
              6     n1 weight 1                              bo\n"
         );
-        assert_eq!(table.fitted(200, false), table.aligned(false, false));
-        let narrow = table.fitted(20, false);
+        assert_eq!(table.render_fitted(200, false), table.render_aligned(false, false));
+        let narrow = table.render_fitted(20, false);
         assert!(narrow.lines().take(7).all(|line| line.width() <= 20), "{narrow}");
         assert!(!narrow.contains("ann") && narrow.contains("keyspace"), "{narrow}");
     }
 
     #[test]
-    fn text_is_broken_between_words_alone() {
-        assert_eq!(wrapped("a bc  d", 4), ["a bc", " d"]);
-        assert_eq!(wrapped("a long-word b", 4), ["a", "long-word", "b"]);
-        assert_eq!(wrapped("", 0), [""]);
+    fn text_wraps_only_at_word_boundaries() {
+        assert_eq!(wrap("a bc  d", 4), ["a bc", " d"]);
+        assert_eq!(wrap("a long-word b", 4), ["a", "long-word", "b"]);
+        assert_eq!(wrap("", 0), [""]);
     }
 
     #[test]
-    fn colour_changes_no_column() {
-        let coloured = table().aligned(false, true);
+    fn colour_does_not_affect_alignment() {
+        let coloured = table().render_aligned(false, true);
         assert!(coloured.contains("\x1b[1;31mdown\x1b[0m"));
         let plain =
             coloured.replace("\x1b[1;31m", "").replace("\x1b[2m", "").replace("\x1b[0m", "");
-        assert_eq!(plain, table().aligned(false, false));
+        assert_eq!(plain, table().render_aligned(false, false));
     }
 
     #[test]
-    fn a_column_is_put_in_front_of_another() {
+    fn column_is_inserted_before_another() {
         let mut table = table();
         table.insert("STATE", "SAFE (R2)".to_owned(), vec!["yes".into(), "no".into()]);
         assert_eq!(
-            table.aligned(false, false),
+            table.render_aligned(false, false),
             "NODE   SAFE (R2)  STATE\nn1     yes        up\n节点2  no         down\n"
         );
         assert_eq!(table.tsv(), "node\tuid\tsafe\tstate\nn1\tab\tyes\tup\n节点2\tcd\tno\tdown\n");
@@ -379,9 +380,9 @@ mod tests {
     #[test]
     fn tsv_names_and_texts_are_independent_of_the_displayed_ones() {
         let mut table = Table::new(&["NODE", "+STATE"]).with_tsv_name("STATE", "is");
-        let state = Cell::from("new").with_tsv_text("old").and("draining").after("n1");
-        table.row(vec!["n1".into(), state.marked(Tone::Warning)]);
-        assert_eq!(table.aligned(true, false), "NODE  STATE\nn1    n1 new, draining\n");
+        let state = Cell::from("new").with_tsv_text("old").append("draining").prefixed_with("n1");
+        table.row(vec!["n1".into(), state.recolor(Tone::Warning)]);
+        assert_eq!(table.render_aligned(true, false), "NODE  STATE\nn1    n1 new, draining\n");
         assert_eq!(table.tsv(), "node\tis\nn1\tn1 old, draining\n");
     }
 }

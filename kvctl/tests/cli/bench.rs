@@ -7,15 +7,15 @@ use serde_json::Value;
 const QUICK: [&str; 10] =
     ["--keys", "50", "--clients", "4", "--size", "64B-1KiB", "--warm-up", "none", "--for", "300ms"];
 
-fn bench(node: &Node, args: &[&str]) -> Value {
+fn bench(node: &StubNode, args: &[&str]) -> Value {
     let output = run(&node.address, &[&["bench"][..], args, &QUICK, &["-o", "json"]].concat());
-    exits(&output, 0);
+    assert_exit(&output, 0);
     let found = json(&output.stdout);
     assert_eq!(found["schema"], "kvctl.bench/v1");
     found["data"].clone()
 }
 
-fn keys_left(node: &Node) -> String {
+fn keys_left(node: &StubNode) -> String {
     text(&run(&node.address, &["dump", "-q", "-o", "name"]).stdout).to_owned()
 }
 
@@ -24,9 +24,9 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
-fn every_mix_is_asked_checked_and_taken_away() {
-    let node = Node::start(1);
-    exits(&run(&node.address, &["put", "mine", "stays"]), 0);
+fn every_mix_runs_verifies_and_cleans_up() {
+    let node = StubNode::start(1);
+    assert_exit(&run(&node.address, &["put", "mine", "stays"]), 0);
     for (mix, operations) in [
         ("a", &["get", "put", "all"][..]),
         ("c", &["get"]),
@@ -46,14 +46,17 @@ fn every_mix_is_asked_checked_and_taken_away() {
         for wrong in ["lost", "damaged", "old_reads", "damaged_reads"] {
             assert_eq!(verified[wrong], "0", "{mix}: {found}");
         }
-        assert!(found["processors"]["us_per_request"].is_null(), "the stub node exports no CPU metric");
+        assert!(
+            found["processors"]["us_per_request"].is_null(),
+            "the stub node exports no CPU metric"
+        );
         assert_eq!(keys_left(&node), "mine\n", "{mix}");
     }
 }
 
 #[test]
-fn a_rate_is_kept_to() {
-    let node = Node::start(1);
+fn request_rate_is_respected() {
+    let node = StubNode::start(1);
     let found = bench(&node, &["get", "--rate", "200"]);
     let all = &found["operations"][0];
     let sent = number(&all["answered"]) + number(&found["unsent"]);
@@ -61,28 +64,32 @@ fn a_rate_is_kept_to() {
 }
 
 #[test]
-fn keys_that_are_to_stay_stay_until_they_are_cleaned_away() {
-    let node = Node::start(1);
-    exits(&run(&node.address, &["put", "mine", "stays"]), 0);
+fn kept_keys_remain_until_cleaned() {
+    let node = StubNode::start(1);
+    assert_exit(&run(&node.address, &["put", "mine", "stays"]), 0);
     let output = run(&node.address, &[&["bench", "get", "--keep"][..], &QUICK].concat());
-    exits(&output, 0);
-    let said = text(&output.stderr);
-    assert!(said.contains("writing 50 keys of 64 B to 1.0 KiB under kvctl-bench/"), "{said}");
-    assert!(said.contains("to delete them: kvctl bench --clean"), "{said}");
-    assert!(text(&output.stdout).contains("\nOPERATION  ANSWERED  RATE"), "{}", text(&output.stdout));
+    assert_exit(&output, 0);
+    let stderr = text(&output.stderr);
+    assert!(stderr.contains("writing 50 keys of 64 B to 1.0 KiB under kvctl-bench/"), "{stderr}");
+    assert!(stderr.contains("to delete them: kvctl bench --clean"), "{stderr}");
+    assert!(
+        text(&output.stdout).contains("\nOPERATION  ANSWERED  RATE"),
+        "{}",
+        text(&output.stdout)
+    );
     assert_eq!(keys_left(&node).lines().count(), 51);
     let cleaned = run(&node.address, &["bench", "--clean"]);
-    exits(&cleaned, 0);
+    assert_exit(&cleaned, 0);
     assert!(text(&cleaned.stderr).contains("deleted 50 keys"), "{}", text(&cleaned.stderr));
     assert_eq!(keys_left(&node), "mine\n");
 }
 
 #[test]
 fn requests_that_fail_are_counted_by_code_and_exit_12() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     let args = [&["bench", "a", "--w", "3", "-o", "json"][..], &QUICK].concat();
     let output = run(&node.address, &args);
-    exits(&output, 12);
+    assert_exit(&output, 12);
     let found = json(&output.stdout);
     let errors = &found["data"]["errors"];
     assert_eq!(
@@ -93,8 +100,8 @@ fn requests_that_fail_are_counted_by_code_and_exit_12() {
 }
 
 #[test]
-fn what_there_is_no_room_for_is_refused_before_anything_is_written() {
-    let node = Node::start(1);
+fn excessive_options_are_rejected_before_any_write() {
+    let node = StubNode::start(1);
     for args in [
         &["--size", "9MiB"][..],
         &["--size", "2B", "--verify"],
@@ -104,10 +111,10 @@ fn what_there_is_no_room_for_is_refused_before_anything_is_written() {
         &["--clean", "--verify"],
         &["-o", "name"],
     ] {
-        fails(&run(&node.address, &[&["bench"][..], args].concat()), 2);
+        assert_failure(&run(&node.address, &[&["bench"][..], args].concat()), 2);
     }
-    fails(&run(&node.address, &["bench", "-k", "nope"]), 3);
-    fails(&run(&node.address, &["bench", "--via", "n9"]), 3);
+    assert_failure(&run(&node.address, &["bench", "-k", "nope"]), 3);
+    assert_failure(&run(&node.address, &["bench", "--via", "n9"]), 3);
     let stats = proto::v1::NodeStats {
         disk_total_bytes: 10 << 20,
         disk_free_bytes: 5 << 20,
@@ -115,7 +122,7 @@ fn what_there_is_no_room_for_is_refused_before_anything_is_written() {
     };
     node.plans.lock().unwrap().node.stats = Some(stats);
     let output = run(&node.address, &["bench", "--keys", "3000"]);
-    fails(&output, 8);
+    assert_failure(&output, 8);
     assert!(text(&output.stderr).contains("more than half of the free disk space on n1"));
     assert_eq!(keys_left(&node), "");
 }

@@ -4,75 +4,75 @@ use crate::stub::*;
 use std::io::Read;
 
 /// Starts a node whose key `k` has these values.
-fn with(values: &[&str]) -> Node {
-    let node = Node::start(1);
+fn node_with_siblings(values: &[&str]) -> StubNode {
+    let node = StubNode::start(1);
     for value in values {
-        exits(&run(&node.address, &["put", "k", value, "--blind"]), 0);
+        assert_exit(&run(&node.address, &["put", "k", value, "--blind"]), 0);
     }
     node
 }
 
-fn value(node: &Node) -> String {
+fn value(node: &StubNode) -> String {
     let output = run(&node.address, &["get", "k"]);
-    exits(&output, 0);
+    assert_exit(&output, 0);
     text(&output.stdout).to_owned()
 }
 
 #[test]
-fn keys_with_several_values_are_found() {
-    let node = with(&["one", "two"]);
-    exits(&run(&node.address, &["put", "alone", "x"]), 0);
-    exits(&run(&node.address, &["put", "other", "1", "--blind"]), 0);
-    exits(&run(&node.address, &["put", "other", "2", "--blind"]), 0);
+fn keys_with_siblings_are_listed() {
+    let node = node_with_siblings(&["one", "two"]);
+    assert_exit(&run(&node.address, &["put", "alone", "x"]), 0);
+    assert_exit(&run(&node.address, &["put", "other", "1", "--blind"]), 0);
+    assert_exit(&run(&node.address, &["put", "other", "2", "--blind"]), 0);
     let list = |args: &[&str]| run(&node.address, &[&["siblings", "list"][..], args].concat());
     assert_eq!(list(&["-o", "name"]).stdout, b"k\nother\n");
     assert_eq!(list(&["-o", "name", "--prefix", "o"]).stdout, b"other\n");
     let cut = list(&["--limit", "1", "-o", "json"]);
-    exits(&cut, 0);
+    assert_exit(&cut, 0);
     let found = json(&cut.stdout);
     assert_eq!(found["data"].as_array().unwrap().len(), 1);
     let first = &found["data"][0];
     assert_eq!((&first["key_b64"], &first["values"]), (&"aw==".into(), &2.into()));
     assert!(text(&cut.stderr).contains("truncated to 1 entries"));
     // The stub cannot read this prefix from enough replicas.
-    exits(&list(&["--prefix", "away/"]), 12);
+    assert_exit(&list(&["--prefix", "away/"]), 12);
 }
 
 #[test]
-fn one_value_is_picked_and_takes_the_place_of_all() {
+fn picked_value_replaces_all_siblings() {
     for (pick, left) in [("1", "two"), ("newest", "two"), ("sha256:7692", "one")] {
-        let node = with(&["one", "two"]);
+        let node = node_with_siblings(&["one", "two"]);
         let resolve = ["resolve", "k", "--pick", pick];
         let dry = run(&node.address, &[&resolve[..], &["--dry-run"]].concat());
-        exits(&dry, 0);
+        assert_exit(&dry, 0);
         assert_eq!(text(&dry.stdout), left, "{pick}");
-        fails(&run(&node.address, &["get", "k"]), 4);
+        assert_failure(&run(&node.address, &["get", "k"]), 4);
         let done = run(&node.address, &resolve);
-        exits(&done, 0);
+        assert_exit(&done, 0);
         assert!(done.stdout.is_empty() && done.stderr.is_empty());
         assert_eq!(value(&node), left, "{pick}");
-        exits(&run(&node.address, &resolve), 0);
+        assert_exit(&run(&node.address, &resolve), 0);
     }
-    let node = with(&["one", "two"]);
-    fails(&run(&node.address, &["resolve", "k", "--pick", "2"]), 3);
-    fails(&run(&node.address, &["resolve", "nothing", "--pick", "0"]), 3);
-    fails(&run(&node.address, &["resolve", "k"]), 2);
+    let node = node_with_siblings(&["one", "two"]);
+    assert_failure(&run(&node.address, &["resolve", "k", "--pick", "2"]), 3);
+    assert_failure(&run(&node.address, &["resolve", "nothing", "--pick", "0"]), 3);
+    assert_failure(&run(&node.address, &["resolve", "k"]), 2);
 }
 
 #[test]
-fn a_command_merges_the_values_or_leaves_them() {
-    let node = with(&["b\na", "c\na"]);
+fn exec_merges_siblings_or_leaves_them_on_failure() {
+    let node = node_with_siblings(&["b\na", "c\na"]);
     let resolve = |command: &str| run(&node.address, &["resolve", "k", "--exec", command]);
-    fails(&resolve("echo half; exit 3"), 8);
-    fails(&resolve("true"), 8);
-    fails(&run(&node.address, &["get", "k"]), 4);
-    exits(&resolve("sort -u; cat \"$2\""), 0);
+    assert_failure(&resolve("echo half; exit 3"), 8);
+    assert_failure(&resolve("true"), 8);
+    assert_failure(&run(&node.address, &["get", "k"]), 4);
+    assert_exit(&resolve("sort -u; cat \"$2\""), 0);
     assert_eq!(value(&node), "a\nb\nc\nc\na");
 }
 
 #[test]
-fn a_value_that_comes_while_others_are_merged_is_merged_too() {
-    let node = with(&["1", "2"]);
+fn value_written_during_a_merge_is_also_merged() {
+    let node = node_with_siblings(&["1", "2"]);
     // The merge command itself writes the key the first time it runs.
     let home = tempfile::tempdir().unwrap();
     let program = env!("CARGO_BIN_EXE_kvctl");
@@ -80,41 +80,45 @@ fn a_value_that_comes_while_others_are_merged_is_merged_too() {
     let command =
         format!("mkdir {once} 2>/dev/null && {program} put k 3 --blind; sort -n | tr -d '\\n'");
     let resolve = ["resolve", "k", "--exec", &command];
-    exits(&kvctl(home.path(), &node.address, &resolve).output().unwrap(), 0);
-    assert_eq!(value(&node), "312", "the result must contain the first merge and the concurrent write");
+    assert_exit(&kvctl(home.path(), &node.address, &resolve).output().unwrap(), 0);
+    assert_eq!(
+        value(&node),
+        "312",
+        "the result must contain the first merge and the concurrent write"
+    );
 }
 
 #[test]
 fn picking_one_of_several_integers_needs_a_flag() {
-    let node = with(&["10", "20\n"]);
+    let node = node_with_siblings(&["10", "20\n"]);
     for pick in ["newest", "0", "sha256:4a44"] {
         let refused = run(&node.address, &["resolve", "k", "--pick", pick]);
-        fails(&refused, 4);
+        assert_failure(&refused, 4);
         assert!(text(&refused.stderr).contains("sum is 30"), "{}", text(&refused.stderr));
     }
-    fails(&run(&node.address, &["resolve", "k", "--exec", "cat", "--plain-integers"]), 2);
-    exits(&run(&node.address, &["resolve", "k", "--pick", "0", "--plain-integers"]), 0);
+    assert_failure(&run(&node.address, &["resolve", "k", "--exec", "cat", "--plain-integers"]), 2);
+    assert_exit(&run(&node.address, &["resolve", "k", "--pick", "0", "--plain-integers"]), 0);
     assert_eq!(value(&node), "10");
 
-    let node = with(&["10", "text"]);
-    exits(&run(&node.address, &["resolve", "k", "--pick", "0"]), 0);
+    let node = node_with_siblings(&["10", "text"]);
+    assert_exit(&run(&node.address, &["resolve", "k", "--pick", "0"]), 0);
 }
 
 #[test]
 fn an_increment_with_a_ttl_is_not_sent_to_a_node_that_would_ignore_it() {
-    let refused = run(&with(&[]).address, &["incr", "k", "--ttl", "1m"]);
-    fails(&refused, 8);
+    let refused = run(&node_with_siblings(&[]).address, &["incr", "k", "--ttl", "1m"]);
+    assert_failure(&refused, 8);
     assert!(text(&refused.stderr).contains("protocol level 4"), "{}", text(&refused.stderr));
 }
 
 #[test]
 fn an_editor_needs_a_terminal() {
-    let node = with(&["one"]);
-    fails(&run(&node.address, &["edit", "k"]), 9);
+    let node = node_with_siblings(&["one"]);
+    assert_failure(&run(&node.address, &["edit", "k"]), 9);
 }
 
 /// Runs `kvctl edit k` in a pseudo-terminal. Returns its output, followed by `exit CODE`.
-fn edit(node: &Node, editor: &str) -> String {
+fn edit(node: &StubNode, editor: &str) -> String {
     let home = tempfile::tempdir().unwrap();
     let (mut terminal, device) = pty_process::blocking::open().unwrap();
     let mut child = pty_process::blocking::Command::new(env!("CARGO_BIN_EXE_kvctl"))
@@ -133,8 +137,8 @@ fn edit(node: &Node, editor: &str) -> String {
 }
 
 #[test]
-fn what_is_saved_in_an_editor_takes_the_place_of_what_was_read() {
-    let node = with(&["one line"]);
+fn edited_value_replaces_the_value_that_was_read() {
+    let node = node_with_siblings(&["one line"]);
     assert!(edit(&node, "true").contains("the value is unchanged"));
     assert!(edit(&node, "sed -i s/one/two/").contains("exit 0"));
     assert_eq!(value(&node), "two line");
@@ -146,11 +150,15 @@ fn what_is_saved_in_an_editor_takes_the_place_of_what_was_read() {
 }
 
 #[test]
-fn several_values_are_made_one_in_an_editor() {
-    let node = with(&["one", "two"]);
-    let said = edit(&node, "sed -i s/one/1/");
-    assert!(said.contains("exit 4") && said.contains("your edits are saved in "), "{said}");
-    let kept = said.split("your edits are saved in ").nth(1).unwrap().lines().next().unwrap();
+fn siblings_are_merged_in_an_editor() {
+    let node = node_with_siblings(&["one", "two"]);
+    let output_text = edit(&node, "sed -i s/one/1/");
+    assert!(
+        output_text.contains("exit 4") && output_text.contains("your edits are saved in "),
+        "{output_text}"
+    );
+    let kept =
+        output_text.split("your edits are saved in ").nth(1).unwrap().lines().next().unwrap();
     let kept = std::path::Path::new(kept.trim());
     assert!(std::fs::read_to_string(kept).unwrap().contains("\n1\n"));
     std::fs::remove_dir_all(kept.parent().unwrap()).unwrap();

@@ -34,21 +34,21 @@ fn wrong_usage_exits_2() {
         &["help", "frobnicate"],
         &["load", "/nonexistent/file"],
     ] {
-        let output = run(nowhere(), args);
+        let output = run(closed_address(), args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         assert!(output.stdout.is_empty(), "{args:?}");
     }
 }
 
 #[test]
-fn an_unreachable_cluster_exits_6_quickly_and_in_words() {
+fn unreachable_cluster_exits_6_quickly_with_a_message() {
     let start = Instant::now();
-    let output = run(nowhere(), &["status"]);
-    fails(&output, 6);
+    let output = run(closed_address(), &["status"]);
+    assert_failure(&output, 6);
     assert!(start.elapsed() < Duration::from_secs(5));
     let stderr = text(&output.stderr);
     assert!(stderr.starts_with("error[UNREACHABLE]: no node reachable\n"), "{stderr}");
-    assert!(stderr.contains(nowhere()) && stderr.contains("  try "), "{stderr}");
+    assert!(stderr.contains(closed_address()) && stderr.contains("  try "), "{stderr}");
     assert!(!stderr.contains('\x1b'), "no colour in a pipe");
 }
 
@@ -60,8 +60,8 @@ fn with_json_a_failure_is_one_line_of_json() {
         (&["get", "-o", "json"], 2),
         (&["get", "k", "-o", "json", "--timeout", "x"], 2),
     ] {
-        let output = run(nowhere(), args);
-        fails(&output, exit);
+        let output = run(closed_address(), args);
+        assert_failure(&output, exit);
         assert_eq!(text(&output.stderr).lines().count(), 1, "{args:?}");
         let error = &json(&output.stderr)["error"];
         assert_eq!(error["exit"], exit, "{args:?}");
@@ -73,7 +73,7 @@ fn with_json_a_failure_is_one_line_of_json() {
 }
 
 #[test]
-fn help_is_data_and_lists_the_exit_codes() {
+fn help_goes_to_stdout_and_lists_the_exit_codes() {
     for args in [
         &["--help"] as &[&str],
         &["help"],
@@ -82,14 +82,14 @@ fn help_is_data_and_lists_the_exit_codes() {
         &["get", "--help"],
         &["--version"],
     ] {
-        let output = run(nowhere(), args);
-        exits(&output, 0);
+        let output = run(closed_address(), args);
+        assert_exit(&output, 0);
         assert!(!output.stdout.is_empty() && output.stderr.is_empty(), "{args:?}");
     }
-    let help = run(nowhere(), &["help", "put"]);
+    let help = run(closed_address(), &["help", "put"]);
     assert!(text(&help.stdout).contains("Examples:"));
-    let codes = run(nowhere(), &["help", "exit-codes"]);
-    exits(&codes, 0);
+    let codes = run(closed_address(), &["help", "exit-codes"]);
+    assert_exit(&codes, 0);
     for code in ["0 ", "5 ", "12 ", "141 "] {
         assert!(text(&codes.stdout).lines().any(|line| line.starts_with(code)));
     }
@@ -98,7 +98,7 @@ fn help_is_data_and_lists_the_exit_codes() {
 #[test]
 fn top_level_help_groups_the_commands_by_topic() {
     for args in [&["--help"] as &[&str], &["-h"], &["help"], &[]] {
-        let output = run(nowhere(), args);
+        let output = run(closed_address(), args);
         let help = text(if args.is_empty() { &output.stderr } else { &output.stdout });
         assert!(help.contains("\nSets:\n  sadd "), "{args:?}: {help}");
         assert!(!help.contains("Commands:"), "{args:?}: {help}");
@@ -108,20 +108,20 @@ fn top_level_help_groups_the_commands_by_topic() {
 #[test]
 fn completions_and_version_need_no_cluster() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let output = run(nowhere(), &["completions", shell]);
-        exits(&output, 0);
+        let output = run(closed_address(), &["completions", shell]);
+        assert_exit(&output, 0);
         assert!(text(&output.stdout).contains("KVCTL_COMPLETE"), "{shell}");
     }
-    let output = run(nowhere(), &["version", "-o", "json"]);
-    exits(&output, 0);
+    let output = run(closed_address(), &["version", "-o", "json"]);
+    assert_exit(&output, 0);
     let version = json(&output.stdout);
     assert_eq!(version["data"]["kvctl"], env!("CARGO_PKG_VERSION"));
     assert!(version["data"]["kvd"].is_null());
 }
 
 #[test]
-fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
-    let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+fn completion_offers_commands_and_cluster_names() {
+    let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let config = home.path().join("config.toml");
     std::fs::write(&config, "[profiles.live]\n[profiles.test]\n").unwrap();
     // Invoke kvctl like the bash script does, completing the last word.
@@ -131,7 +131,7 @@ fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
         command.env("KVCTL_COMPLETE", "bash").env("KVCTL_CONFIG", &config);
         let output = command.env("_CLAP_COMPLETE_INDEX", (words.len() - 2).to_string()).output();
         let output = output.unwrap();
-        exits(&output, 0);
+        assert_exit(&output, 0);
         assert!(output.stderr.is_empty(), "{line}: {}", text(&output.stderr));
         text(&output.stdout).replace('\n', " ")
     };
@@ -142,30 +142,34 @@ fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
     assert_eq!(completed(at, "kvctl keyspaces show d"), "default");
     assert_eq!(completed(at, "kvctl get -k d"), "default");
     assert_eq!(completed(at, "kvctl --profile l"), "live");
-    assert_eq!(completed(nowhere(), "kvctl nodes show n"), "", "an unreachable cluster must yield no completions");
+    assert_eq!(
+        completed(closed_address(), "kvctl nodes show n"),
+        "",
+        "an unreachable cluster must yield no completions"
+    );
     let elsewhere = format!("kvctl --endpoint {at} nodes show n");
-    assert_eq!(completed(nowhere(), &elsewhere), "n1");
+    assert_eq!(completed(closed_address(), &elsewhere), "n1");
     assert_eq!(completed(at, "kvctl get u"), "", "keys must never be completed");
 }
 
 #[test]
 fn every_command_has_a_manual_page() {
     let folder = tempfile::tempdir().unwrap();
-    let page = run(nowhere(), &["man", "nodes", "add"]);
-    exits(&page, 0);
+    let page = run(closed_address(), &["man", "nodes", "add"]);
+    assert_exit(&page, 0);
     assert!(text(&page.stdout).contains(".TH kvctl-nodes-add 1"), "{}", text(&page.stdout));
-    fails(&run(nowhere(), &["man", "frobnicate"]), 2);
-    exits(&run(nowhere(), &["man", "--out-dir", folder.path().to_str().unwrap()]), 0);
+    assert_failure(&run(closed_address(), &["man", "frobnicate"]), 2);
+    assert_exit(&run(closed_address(), &["man", "--out-dir", folder.path().to_str().unwrap()]), 0);
     for name in ["kvctl.1", "kvctl-get.1", "kvctl-nodes-add.1", "kvctl-bench.1"] {
         assert!(folder.path().join(name).exists(), "{name}");
     }
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_it_quietly() {
+fn broken_pipe_exits_quietly() {
     for args in [&["completions", "bash"] as &[&str], &["--help"], &["help", "exit-codes"]] {
         let home = tempfile::tempdir().unwrap();
-        let mut command = kvctl(home.path(), nowhere(), args);
+        let mut command = kvctl(home.path(), closed_address(), args);
         // The reading end is closed before kvctl starts, so the first write must fail.
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -178,15 +182,15 @@ fn a_reader_that_goes_away_ends_it_quietly() {
 }
 
 #[test]
-fn without_a_terminal_init_wants_yes_and_prints_the_command() {
-    let member = format!("n1={}", nowhere());
+fn init_without_a_terminal_requires_yes_and_prints_the_command() {
+    let member = format!("n1={}", closed_address());
     let args = ["cluster", "init", "--name", "it's", &member, "--zone", "a"];
-    let output = run(nowhere(), &args);
-    fails(&output, 9);
+    let output = run(closed_address(), &args);
+    assert_failure(&output, 9);
     let command = format!(r"kvctl cluster init --name 'it'\''s' {member} --zone a --yes");
     assert!(text(&output.stderr).contains(&command), "{}", text(&output.stderr));
     let confirmed = [&args[..], &["--yes"]].concat();
-    fails(&run(nowhere(), &confirmed), 6);
+    assert_failure(&run(closed_address(), &confirmed), 6);
 }
 
 #[test]
@@ -195,15 +199,15 @@ fn a_config_file_that_cannot_be_read_exits_2() {
     let folder = home.path().join(".config/kvctl");
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("config.toml"), "keyspace = [").unwrap();
-    fails(&kvctl(home.path(), nowhere(), &["status"]).output().unwrap(), 2);
+    assert_failure(&kvctl(home.path(), closed_address(), &["status"]).output().unwrap(), 2);
 }
 
 #[test]
-fn files_that_are_written_stay_what_they_are() {
+fn output_files_keep_their_links_and_permissions() {
     use std::os::unix::fs::{PermissionsExt, symlink};
-    let (node, folder) = (Node::start(1), tempfile::tempdir().unwrap());
+    let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    exits(&run(at, &["put", "k", "value"]), 0);
+    assert_exit(&run(at, &["put", "k", "value"]), 0);
     let file = |name: &str| folder.path().join(name);
     let path = |name: &str| file(name).to_str().unwrap().to_owned();
     std::fs::write(file("secret"), "a longer value").unwrap();
@@ -217,7 +221,7 @@ fn files_that_are_written_stay_what_they_are() {
         ["--out-dir", &into],
         ["--context-out", &path("link")],
     ] {
-        exits(&run(at, &[&["get", "k"][..], &args].concat()), 0);
+        assert_exit(&run(at, &[&["get", "k"][..], &args].concat()), 0);
         assert!(file("link").is_symlink() && file("k").is_symlink(), "{args:?}");
         assert_eq!(file("secret").metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let written = std::fs::read_to_string(file("secret")).unwrap();
@@ -241,12 +245,12 @@ fn files_that_are_written_stay_what_they_are() {
 }
 
 #[test]
-fn a_format_that_was_typed_is_served_or_refused() {
-    let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+fn explicit_format_is_honoured_or_rejected() {
+    let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    exits(&run(at, &["put", "a", "1", "--blind"]), 0);
-    exits(&run(at, &["put", "a", "2", "--blind"]), 0);
-    exits(&run(at, &["put", "b c", "3"]), 0);
+    assert_exit(&run(at, &["put", "a", "1", "--blind"]), 0);
+    assert_exit(&run(at, &["put", "a", "2", "--blind"]), 0);
+    assert_exit(&run(at, &["put", "b c", "3"]), 0);
     for (args, refused) in [
         (&["get", "b c"][..], &["name", "tsv", "wide"][..]),
         (&["put", "b c", "3"], &["name", "tsv", "wide", "raw"]),
@@ -277,10 +281,10 @@ fn a_format_that_was_typed_is_served_or_refused() {
         for format in ["table", "wide", "json", "jsonl", "tsv", "name", "raw", "svg"] {
             let output = run(at, &[args, &["-o", format]].concat());
             if refused.contains(&format) || format == "svg" && args != ["ring", "export"] {
-                fails(&output, 2);
+                assert_failure(&output, 2);
                 continue;
             }
-            exits(&output, 0);
+            assert_exit(&output, 0);
             let shown = text(&output.stdout);
             match format {
                 // Each line of a dump is a separate object.
@@ -293,7 +297,7 @@ fn a_format_that_was_typed_is_served_or_refused() {
         }
         // An unsupported default format is not an error.
         let mut preferring = kvctl(home.path(), at, args);
-        exits(&preferring.env("KVCTL_OUTPUT", "name").output().unwrap(), 0);
+        assert_exit(&preferring.env("KVCTL_OUTPUT", "name").output().unwrap(), 0);
     }
 
     let dumped = |args: &[&str]| run(at, &[&["dump", "-q"], args].concat()).stdout;
@@ -306,13 +310,13 @@ fn a_format_that_was_typed_is_served_or_refused() {
 }
 
 #[test]
-fn a_disk_without_room_leaves_what_was_there() {
+fn full_disk_leaves_the_output_file_unchanged() {
     use std::os::unix::fs::symlink;
-    let (node, folder) = (Node::start(1), tempfile::tempdir().unwrap());
+    let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let file = |name: &str| folder.path().join(name);
     std::fs::write(file("value"), vec![b'v'; 100_000]).unwrap();
     let value = file("value");
-    exits(&run(&node.address, &["put", "k", "--value-file", value.to_str().unwrap()]), 0);
+    assert_exit(&run(&node.address, &["put", "k", "--value-file", value.to_str().unwrap()]), 0);
     std::fs::write(file("precious"), "precious").unwrap();
     symlink("precious", file("link")).unwrap();
     // The file size limit simulates a full disk.
@@ -324,6 +328,6 @@ fn a_disk_without_room_leaves_what_was_there() {
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script]).env_clear().env("HOME", folder.path());
     let output = shell.env("KVCTL_ENDPOINTS", &node.address).output().unwrap();
-    fails(&output, 1);
+    assert_failure(&output, 1);
     assert_eq!(std::fs::read_to_string(file("precious")).unwrap(), "precious");
 }

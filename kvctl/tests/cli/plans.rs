@@ -20,13 +20,13 @@ const CHANGES: [&[&str]; 9] = [
     &["ops", "cancel", "op-00000001"],
 ];
 
-fn with<'a>(args: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
+fn concat_args<'a>(args: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     [args, more].concat()
 }
 
-fn changes(node: &Node) -> Vec<Wanted> {
+fn last_changes(node: &StubNode) -> Vec<Wanted> {
     let plans = node.plans.lock().unwrap();
-    let made = plans.made.last().unwrap();
+    let made = plans.plan_requests.last().unwrap();
     made.changes.iter().filter_map(|change| change.change.clone()).collect()
 }
 
@@ -36,10 +36,10 @@ fn stderr(output: &Output) -> &str {
 
 #[test]
 fn without_a_terminal_nothing_is_applied_and_the_command_to_do_it_is_printed() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     for args in CHANGES {
         let output = run(&node.address, args);
-        fails(&output, 9);
+        assert_failure(&output, 9);
         let command = format!("  try    kvctl {} --yes\n", args.join(" "));
         assert!(stderr(&output).ends_with(&command), "{}", stderr(&output));
         assert!(
@@ -48,11 +48,11 @@ fn without_a_terminal_nothing_is_applied_and_the_command_to_do_it_is_printed() {
         assert!(node.plans.lock().unwrap().applied.is_empty(), "{args:?}");
     }
     for args in [&["nodes", "drain", "n1"], &["nodes", "undrain", "n1"]] {
-        fails(&run(&node.address, args), 9);
+        assert_failure(&run(&node.address, args), 9);
         assert!(node.plans.lock().unwrap().drained.is_empty(), "{args:?}");
     }
     let json = run(&node.address, &["nodes", "remove", "n1", "-o", "json"]);
-    fails(&json, 9);
+    assert_failure(&json, 9);
     let error = &self::json(&json.stderr)["error"];
     assert_eq!(error["code"], "CONFIRMATION_NEEDED");
     assert_eq!(error["command"], "kvctl nodes remove n1 -o json --yes");
@@ -60,32 +60,36 @@ fn without_a_terminal_nothing_is_applied_and_the_command_to_do_it_is_printed() {
 }
 
 #[test]
-fn with_yes_what_was_shown_is_applied_and_waited_for() {
+fn yes_applies_the_shown_plan_and_waits() {
     // Each command mostly waits between polls, so they run concurrently.
     let runs = CHANGES.map(|args| {
-        let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
-        let command = Going::start(kvctl(home.path(), &node.address, &with(args, &["--yes"])));
+        let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
+        let command = RunningCommand::start(kvctl(
+            home.path(),
+            &node.address,
+            &concat_args(args, &["--yes"]),
+        ));
         (args, node, home, command)
     });
     for (args, node, _home, command) in runs {
-        let output = command.ended();
-        exits(&output, 0);
+        let output = command.wait();
+        assert_exit(&output, 0);
         assert!(text(&output.stdout).starts_with("op-00000001  done in "), "{args:?}");
         let plans = node.plans.lock().unwrap();
         assert_eq!(plans.applied.len(), 1, "{args:?}");
         let applied = plans.applied.last().unwrap();
         assert_eq!(applied.digest, vec![1; 16], "{args:?}");
-        assert_eq!(applied.changes, plans.made.last().unwrap().changes, "{args:?}");
+        assert_eq!(applied.changes, plans.plan_requests.last().unwrap().changes, "{args:?}");
         assert!(applied.by.contains('@') && applied.op_id.starts_with("kvctl-"));
     }
 }
 
 #[test]
-fn each_command_asks_for_its_change() {
-    let node = Node::start(1);
+fn each_command_requests_the_right_change() {
+    let node = StubNode::start(1);
     let asked = |args: &[&str]| {
-        exits(&run(&node.address, &with(args, &["--dry-run"])), 0);
-        changes(&node)
+        assert_exit(&run(&node.address, &concat_args(args, &["--dry-run"])), 0);
+        last_changes(&node)
     };
     let member = |name: &str, zone: &str, weight| NewMember {
         name: name.into(),
@@ -124,11 +128,11 @@ fn each_command_asks_for_its_change() {
 }
 
 #[test]
-fn a_dry_run_is_the_plan_on_stdout_and_a_plan_of_nothing_is_not_applied() {
-    let node = Node::start(1);
+fn dry_run_prints_the_plan_and_empty_plan_is_not_applied() {
+    let node = StubNode::start(1);
     let args = ["nodes", "add", "n2=h:1", "--dry-run"];
     let shown = run(&node.address, &args);
-    exits(&shown, 0);
+    assert_exit(&shown, 0);
     let expected = "\
 plan 01010101 for fake on ring 1 (nothing changed yet)
   ~ a change
@@ -139,7 +143,7 @@ NODE  SHARE           COPIES  DATA AFTER  DISK AFTER
 n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
 ";
     assert_eq!(text(&shown.stdout), expected);
-    let plan = json(&run(&node.address, &with(&args, &["-o", "json"])).stdout);
+    let plan = json(&run(&node.address, &concat_args(&args, &["-o", "json"])).stdout);
     assert_eq!((&plan["schema"], &plan["ring"]), (&"kvctl.plan/v1".into(), &"1".into()));
     assert_eq!(plan["cluster"]["id"], "01".repeat(16));
     assert_eq!(plan["data"]["digest"], "01".repeat(16));
@@ -147,9 +151,9 @@ n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
     assert_eq!(plan["data"]["changes"][0]["add"]["name"], "n2");
     assert!(plan["data"]["op"].is_null() && plan["data"]["nodes"][0]["disk_ratio_after"].is_null());
 
-    node.plans.lock().unwrap().idle = true;
+    node.plans.lock().unwrap().has_empty_plans = true;
     let nothing = run(&node.address, &["rebalance"]);
-    exits(&nothing, 0);
+    assert_exit(&nothing, 0);
     assert_eq!(
         text(&nothing.stdout),
         "nothing to change: cluster fake on ring 1 is already in the requested state\n"
@@ -158,11 +162,11 @@ n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
 }
 
 #[test]
-fn a_stale_plan_exits_4_and_says_what_differs() {
-    let node = Node::start(1);
-    node.plans.lock().unwrap().restless = true;
+fn stale_plan_exits_4_and_lists_differences() {
+    let node = StubNode::start(1);
+    node.plans.lock().unwrap().changes_ring_after_plan = true;
     let stale = run(&node.address, &["nodes", "remove", "n1", "--yes", "-q"]);
-    fails(&stale, 4);
+    assert_failure(&stale, 4);
     let expected = "\
 error[PLAN_STALE]: the ring has changed since the plan was made
   ring: was 1; now 2
@@ -172,36 +176,36 @@ error[PLAN_STALE]: the ring has changed since the plan was made
 ";
     assert_eq!(stderr(&stale), expected);
     let stale = run(&node.address, &["rebalance", "--yes", "-o", "json"]);
-    fails(&stale, 4);
+    assert_failure(&stale, 4);
     assert_eq!(json(&stale.stderr)["error"]["differences"][0], "ring: was 3; now 4");
     assert!(node.plans.lock().unwrap().applied.is_empty());
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_what_loses_data_has_to_be_forced() {
-    let node = Node::start(1);
+fn invalid_change_is_rejected_and_data_loss_requires_force() {
+    let node = StubNode::start(1);
     let refused = run(&node.address, &["nodes", "remove", "toofew", "--yes"]);
-    fails(&refused, 8);
+    assert_failure(&refused, 8);
     assert!(stderr(&refused).starts_with("error[PLAN_REFUSED]: fewer nodes than N"));
-    fails(&run(&node.address, &["nodes", "remove", "n9", "--yes"]), 3);
+    assert_failure(&run(&node.address, &["nodes", "remove", "n9", "--yes"]), 3);
 
     let dead = ["nodes", "remove", "n1", "--dead", "--yes"];
     let refused = run(&node.address, &dead);
-    fails(&refused, 8);
+    assert_failure(&refused, 8);
     let forced = "  try    kvctl nodes remove n1 --dead --yes --force=data-loss\n";
     assert!(stderr(&refused).contains(forced), "{}", stderr(&refused));
-    fails(&run(&node.address, &with(&dead, &["--force=disk"])), 8);
+    assert_failure(&run(&node.address, &concat_args(&dead, &["--force=disk"])), 8);
     assert!(node.plans.lock().unwrap().applied.is_empty());
-    exits(&run(&node.address, &with(&dead, &["--force=data-loss"])), 0);
+    assert_exit(&run(&node.address, &concat_args(&dead, &["--force=data-loss"])), 0);
     assert_eq!(node.plans.lock().unwrap().applied[0].force, ["data-loss"]);
 }
 
 #[test]
-fn a_command_said_again_under_its_name_attaches_to_the_same_operation() {
-    let node = Node::start(1);
+fn repeated_op_id_attaches_to_the_same_operation() {
+    let node = StubNode::start(1);
     let args = ["nodes", "add", "n2=h:1", "--yes", "--op-id", "deploy-812", "-o", "json"];
     let first = run(&node.address, &args);
-    exits(&first, 0);
+    assert_exit(&first, 0);
     let op = json(&first.stdout);
     assert_eq!(op["schema"], "kvctl.ops.show/v1");
     assert_eq!(
@@ -209,146 +213,151 @@ fn a_command_said_again_under_its_name_attaches_to_the_same_operation() {
         (&"op-00000001".into(), &"deploy-812".into())
     );
     assert_eq!((&op["data"]["state"], &op["data"]["copies_done"]), (&"done".into(), &"3".into()));
-    let made = node.plans.lock().unwrap().made.len();
+    let made = node.plans.lock().unwrap().plan_requests.len();
     let again = run(&node.address, &args);
-    exits(&again, 0);
+    assert_exit(&again, 0);
     assert_eq!(json(&again.stdout)["data"]["op"], "op-00000001");
-    assert_eq!(node.plans.lock().unwrap().made.len(), made, "no new plan may be created");
+    assert_eq!(node.plans.lock().unwrap().plan_requests.len(), made, "no new plan may be created");
     assert_eq!(node.plans.lock().unwrap().applied.len(), 1);
-    fails(&run(&node.address, &["rebalance", "--op-id", "a b"]), 2);
+    assert_failure(&run(&node.address, &["rebalance", "--op-id", "a b"]), 2);
 }
 
 #[test]
-fn who_does_not_wait_gets_the_id_and_may_wait_later() {
-    let node = Node::start(1);
+fn no_wait_prints_the_id_for_a_later_wait() {
+    let node = StubNode::start(1);
     let started = run(&node.address, &["rebalance", "--yes", "--no-wait", "--throttle", "60MiB/s"]);
-    exits(&started, 0);
+    assert_exit(&started, 0);
     assert_eq!(text(&started.stdout), "op-00000001\n");
-    let steered = node.plans.lock().unwrap().steered[0].clone();
+    let steered = node.plans.lock().unwrap().control_requests[0].clone();
     assert_eq!((steered.op.as_str(), steered.bytes_per_second), ("op-00000001", Some(60 << 20)));
     let waited = run(&node.address, &["ops", "wait", "op-00000001"]);
-    exits(&waited, 0);
+    assert_exit(&waited, 0);
     assert!(
         text(&waited.stdout).contains("\n  100%  3/3 copies  3.0/3.0 MiB\n"),
         "{}",
         text(&waited.stdout)
     );
     assert!(text(&waited.stdout).ends_with("\nn1    n2  3/3     0/0 B  -     -    done\n"));
-    fails(&run(&node.address, &["ops", "wait", "op-9"]), 3);
+    assert_failure(&run(&node.address, &["ops", "wait", "op-9"]), 3);
 }
 
 #[test]
-fn a_wait_that_is_too_long_exits_7_and_one_that_stalls_lists_why() {
-    let node = Node::start(1);
+fn timed_out_wait_exits_7_and_stalled_wait_lists_reasons() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().stuck = true;
     // The timeout also covers planning and starting the operation, so allow time for both.
     let late = run(&node.address, &["rebalance", "--yes", "--timeout", "3s"]);
-    fails(&late, 7);
-    let said = stderr(&late);
-    assert!(said.contains("error[WAIT_TIMED_OUT]: op-00000001 did not finish within 3s\n"), "{said}");
-    assert!(said.contains("  state  the operation continues in the cluster\n"), "{said}");
+    assert_failure(&late, 7);
+    let messages = stderr(&late);
+    assert!(
+        messages.contains("error[WAIT_TIMED_OUT]: op-00000001 did not finish within 3s\n"),
+        "{messages}"
+    );
+    assert!(messages.contains("  state  the operation continues in the cluster\n"), "{messages}");
     let next = "  try    kvctl ops wait op-00000001\n  try    kvctl ops show op-00000001\n";
-    assert!(said.contains(next), "{said}");
+    assert!(messages.contains(next), "{messages}");
 
     let args = ["ops", "wait", "op-00000001", "--stall-timeout", "300ms"];
     let stalled = run(&node.address, &args);
-    fails(&stalled, 7);
-    let said = stderr(&stalled);
+    assert_failure(&stalled, 7);
+    let messages = stderr(&stalled);
     assert!(
-        said.contains("error[WAIT_STALLED]: op-00000001 has made no progress for 300ms\n"),
-        "{said}"
+        messages.contains("error[WAIT_STALLED]: op-00000001 has made no progress for 300ms\n"),
+        "{messages}"
     );
-    assert!(said.contains("\n  default #2 n1→n2 sync: disk queue full\n"), "{said}");
-    let stalled = run(&node.address, &with(&args, &["-o", "json", "-q"]));
-    fails(&stalled, 7);
+    assert!(messages.contains("\n  default #2 n1→n2 sync: disk queue full\n"), "{messages}");
+    let stalled = run(&node.address, &concat_args(&args, &["-o", "json", "-q"]));
+    assert_failure(&stalled, 7);
     let error = &json(&stalled.stderr)["error"];
     assert_eq!((&error["op"], &error["exit"]), (&"op-00000001".into(), &7.into()));
     assert_eq!(error["stuck"][0]["why"], "disk queue full");
     node.plans.lock().unwrap().stuck = false;
-    exits(&run(&node.address, &["ops", "wait", "op-00000001"]), 0);
+    assert_exit(&run(&node.address, &["ops", "wait", "op-00000001"]), 0);
 }
 
 #[test]
-fn progress_off_a_terminal_is_a_dated_line() {
-    let node = Node::start(1);
+fn progress_without_a_terminal_is_a_timestamped_line() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().stuck = true;
-    exits(&run(&node.address, &["rebalance", "--yes", "--no-wait"]), 0);
+    assert_exit(&run(&node.address, &["rebalance", "--yes", "--no-wait"]), 0);
     let home = tempfile::tempdir().unwrap();
     let args = ["ops", "wait", "op-00000001"];
-    let mut going = Going::start(kvctl(home.path(), &node.address, &args));
-    going.says(" stuck=1");
+    let mut running = RunningCommand::start(kvctl(home.path(), &node.address, &args));
+    running.wait_for_line(" stuck=1");
     node.plans.lock().unwrap().stuck = false;
-    let waited = going.ended();
-    exits(&waited, 0);
-    let said = stderr(&waited);
-    assert!(said.starts_with(
+    let waited = running.wait();
+    assert_exit(&waited, 0);
+    let messages = stderr(&waited);
+    assert!(messages.starts_with(
         "op-00000001 is in progress; to wait for it from elsewhere: kvctl ops wait op-00000001\n"
     ));
-    let line = said.lines().nth(1).unwrap();
-    assert!(line.contains("Z op-00000001 ") && line.ends_with(" stuck=1"), "{said}");
-    assert!(!said.contains('\x1b') && !said.contains('\r'));
+    let line = messages.lines().nth(1).unwrap();
+    assert!(line.contains("Z op-00000001 ") && line.ends_with(" stuck=1"), "{messages}");
+    assert!(!messages.contains('\x1b') && !messages.contains('\r'));
 }
 
 #[test]
-fn a_signal_detaches_and_says_how_to_come_back() {
-    let node = Node::start(1);
+fn signal_detaches_and_prints_how_to_resume_waiting() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().stuck = true;
     let home = tempfile::tempdir().unwrap();
-    let mut going = Going::start(kvctl(home.path(), &node.address, &["rebalance", "--yes"]));
-    going.says("op-00000001 is in progress");
-    going.signal(rustix::process::Signal::INT);
-    let output = going.ended();
-    fails(&output, 130);
-    let expected = "op-00000001 is still running; to wait for it again: kvctl ops wait op-00000001\n";
+    let mut running =
+        RunningCommand::start(kvctl(home.path(), &node.address, &["rebalance", "--yes"]));
+    running.wait_for_line("op-00000001 is in progress");
+    running.signal(rustix::process::Signal::INT);
+    let output = running.wait();
+    assert_failure(&output, 130);
+    let expected =
+        "op-00000001 is still running; to wait for it again: kvctl ops wait op-00000001\n";
     assert!(stderr(&output).ends_with(expected), "{}", stderr(&output));
 }
 
 #[test]
-fn a_wait_outlives_the_node_it_began_with() {
-    let (bad, node) = (hangs_up(), Node::start(1));
+fn wait_survives_the_loss_of_its_node() {
+    let (bad, node) = (disconnecting_server(), StubNode::start(1));
     node.plans.lock().unwrap().stuck = true;
-    exits(&run(&node.address, &["rebalance", "--yes", "--no-wait"]), 0);
+    assert_exit(&run(&node.address, &["rebalance", "--yes", "--no-wait"]), 0);
     node.plans.lock().unwrap().stuck = false;
     let both = format!("{bad},{}", node.address);
-    exits(&run(&both, &["ops", "wait", "op-00000001"]), 0);
+    assert_exit(&run(&both, &["ops", "wait", "op-00000001"]), 0);
 
-    let (alone, home) = (Node::start(1), tempfile::tempdir().unwrap());
+    let (alone, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     alone.plans.lock().unwrap().stuck = true;
-    exits(&run(&alone.address, &["rebalance", "--yes", "--no-wait"]), 0);
+    assert_exit(&run(&alone.address, &["rebalance", "--yes", "--no-wait"]), 0);
     let args = ["ops", "wait", "op-00000001", "--connect-timeout", "2s"];
-    let mut going = Going::start(kvctl(home.path(), &alone.address, &args));
-    going.says("op-00000001 is in progress");
+    let mut running = RunningCommand::start(kvctl(home.path(), &alone.address, &args));
+    running.wait_for_line("op-00000001 is in progress");
     drop(alone);
-    let lost = going.ended();
-    fails(&lost, 6);
+    let lost = running.wait();
+    assert_failure(&lost, 6);
     assert!(stderr(&lost).contains("  state  the operation continues in the cluster\n"));
 }
 
 #[test]
-fn a_wait_through_the_node_that_is_removed_ends_through_another() {
-    let (leaving, stays) = (Node::start(1), Node::start(1));
+fn wait_fails_over_when_its_node_is_removed() {
+    let (leaving, stays) = (StubNode::start(1), StubNode::start(1));
     for node in [&leaving, &stays] {
         node.plans.lock().unwrap().stuck = true;
-        exits(&run(&node.address, &["nodes", "remove", "n1", "--yes", "--no-wait"]), 0);
+        assert_exit(&run(&node.address, &["nodes", "remove", "n1", "--yes", "--no-wait"]), 0);
     }
     let both = format!("{},{}", leaving.address, stays.address);
     let home = tempfile::tempdir().unwrap();
     let args = ["ops", "wait", "op-00000001"];
-    let mut going = Going::start(kvctl(home.path(), &both, &args));
-    going.says("op-00000001 is in progress");
+    let mut running = RunningCommand::start(kvctl(home.path(), &both, &args));
+    running.wait_for_line("op-00000001 is in progress");
     leaving.plans.lock().unwrap().removed = true;
     stays.plans.lock().unwrap().stuck = false;
-    exits(&going.ended(), 0);
+    assert_exit(&running.wait(), 0);
 }
 
 #[test]
-fn operations_are_listed_shown_and_steered() {
-    let node = Node::start(1);
+fn operations_are_listed_shown_and_controlled() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().stuck = true;
     let empty = run(&node.address, &["ops", "list"]);
-    exits(&empty, 0);
+    assert_exit(&empty, 0);
     assert_eq!(text(&empty.stdout).lines().count(), 1);
-    exits(&run(&node.address, &["rebalance", "--yes", "--no-wait", "--op-id", "me"]), 0);
+    assert_exit(&run(&node.address, &["rebalance", "--yes", "--no-wait", "--op-id", "me"]), 0);
     let list = json(&run(&node.address, &["ops", "list", "-o", "json"]).stdout);
     assert_eq!(list["schema"], "kvctl.ops.list/v1");
     assert_eq!(
@@ -358,21 +367,27 @@ fn operations_are_listed_shown_and_steered() {
     assert_eq!(run(&node.address, &["ops", "list", "-o", "name"]).stdout, b"op-00000001\n");
 
     let show = run(&node.address, &["ops", "show", "me", "--ascii"]);
-    exits(&show, 0);
+    assert_exit(&show, 0);
     let shown = text(&show.stdout);
     assert!(shown.contains("  ! stuck  default #2 n1->n2 sync: disk queue full\n"), "{shown}");
     assert!(shown.contains("\nFROM  TO  COPIES"), "{shown}");
-    fails(&run(&node.address, &["ops", "show", "op-9"]), 3);
+    assert_failure(&run(&node.address, &["ops", "show", "op-9"]), 3);
 
     let paused = json(&run(&node.address, &["ops", "pause", "me", "-o", "json"]).stdout);
     assert_eq!(paused["data"]["state"], "paused");
-    exits(&run(&node.address, &["ops", "resume", "me"]), 0);
+    assert_exit(&run(&node.address, &["ops", "resume", "me"]), 0);
     let bounded = run(&node.address, &["ops", "throttle", "me", "30MiB/s", "-o", "json"]);
     assert_eq!(json(&bounded.stdout)["data"]["throttle_bytes_per_second"], (30 << 20).to_string());
-    exits(&run(&node.address, &["ops", "throttle", "me", "none"]), 0);
-    fails(&run(&node.address, &["ops", "throttle", "me", "fast"]), 2);
-    let rates: Vec<_> =
-        node.plans.lock().unwrap().steered.iter().map(|asked| asked.bytes_per_second).collect();
+    assert_exit(&run(&node.address, &["ops", "throttle", "me", "none"]), 0);
+    assert_failure(&run(&node.address, &["ops", "throttle", "me", "fast"]), 2);
+    let rates: Vec<_> = node
+        .plans
+        .lock()
+        .unwrap()
+        .control_requests
+        .iter()
+        .map(|asked| asked.bytes_per_second)
+        .collect();
     assert_eq!(rates, [None, None, Some(30 << 20), Some(0)]);
 
     let status = run(&node.address, &["status"]);
@@ -380,8 +395,8 @@ fn operations_are_listed_shown_and_steered() {
 }
 
 #[test]
-fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
-    let (node, folder) = (Node::start(1), tempfile::tempdir().unwrap());
+fn plan_file_can_be_shown_applied_and_discarded() {
+    let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (topology, plan) = (file("t.toml"), file("p.json"));
     let listed = format!(
@@ -390,96 +405,100 @@ fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
     );
     std::fs::write(&topology, listed).unwrap();
     let created = run(&node.address, &["plan", "create", "-f", &topology, "--out", &plan]);
-    exits(&created, 0);
+    assert_exit(&created, 0);
     assert!(text(&created.stdout).starts_with("plan 01010101 for fake"));
     assert!(stderr(&created).contains(&format!("kvctl plan apply {plan}")));
-    assert!(matches!(&changes(&node)[..], [Wanted::Add(member)] if member.name == "n2"));
+    assert!(matches!(&last_changes(&node)[..], [Wanted::Add(member)] if member.name == "n2"));
     assert!(node.plans.lock().unwrap().applied.is_empty());
 
-    let shown = run(nowhere(), &["plan", "show", &plan]);
-    exits(&shown, 0);
+    let shown = run(closed_address(), &["plan", "show", &plan]);
+    assert_exit(&shown, 0);
     assert_eq!(shown.stdout, created.stdout);
-    fails(&run(&node.address, &["plan", "apply", &plan]), 9);
-    fails(&run(&Node::start(2).address, &["plan", "apply", &plan, "--yes"]), 8);
-    exits(&run(&node.address, &["plan", "apply", &plan, "--yes"]), 0);
+    assert_failure(&run(&node.address, &["plan", "apply", &plan]), 9);
+    assert_failure(&run(&StubNode::start(2).address, &["plan", "apply", &plan, "--yes"]), 8);
+    assert_exit(&run(&node.address, &["plan", "apply", &plan, "--yes"]), 0);
     let applied = node.plans.lock().unwrap().applied[0].clone();
     assert_eq!((applied.digest, applied.changes.len()), (vec![1; 16].into(), 1));
 
     // Combine another change with the saved plan. The cluster has changed since the file was
     // created.
     let both = ["quorum", "set", "--w", "1", "--from", &plan, "--dry-run"];
-    exits(&run(&node.address, &both), 0);
-    assert!(matches!(&changes(&node)[..], [Wanted::Add(_), Wanted::SetKeyspace(_)]));
+    assert_exit(&run(&node.address, &both), 0);
+    assert!(matches!(&last_changes(&node)[..], [Wanted::Add(_), Wanted::SetKeyspace(_)]));
     node.plans.lock().unwrap().ring = 2;
     let stale = run(&node.address, &["plan", "apply", &plan, "--yes"]);
-    fails(&stale, 4);
+    assert_failure(&stale, 4);
     assert!(stderr(&stale).contains("  ring: was 1; now 2\n"), "{}", stderr(&stale));
 
-    exits(&run(nowhere(), &["plan", "discard", &plan]), 0);
+    assert_exit(&run(closed_address(), &["plan", "discard", &plan]), 0);
     for verb in ["show", "apply", "discard"] {
-        fails(&run(&node.address, &["plan", verb, &plan]), 3);
+        assert_failure(&run(&node.address, &["plan", verb, &plan]), 3);
     }
-    fails(&run(nowhere(), &["plan", "discard", &topology]), 2);
+    assert_failure(&run(closed_address(), &["plan", "discard", &topology]), 2);
     assert!(std::fs::exists(&topology).unwrap(), "only plan files may be deleted");
 
     let undo = run(&node.address, &["plan", "create", "--undo", "op-00000001", "-o", "json"]);
-    exits(&undo, 0);
+    assert_exit(&undo, 0);
     assert_eq!(json(&undo.stdout)["data"]["changes"][0]["undo"]["op"], "op-00000001");
 }
 
 #[test]
-fn a_declared_topology_differs_or_not() {
-    let (node, folder) = (Node::start(1), tempfile::tempdir().unwrap());
+fn plan_diff_reports_topology_differences() {
+    let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let path = folder.path().join("t.toml");
     let file = path.to_str().unwrap();
     std::fs::write(&path, "spread = 0\n[[keyspaces]]\nname = \"default\"\nw = 1\n").unwrap();
     let same = run(&node.address, &["plan", "diff", "-f", file, "--exit-code"]);
-    exits(&same, 0);
+    assert_exit(&same, 0);
     assert!(same.stdout.is_empty());
     assert_eq!(stderr(&same), "cluster fake matches the topology file\n");
     let nothing = run(&node.address, &["plan", "create", "-f", file]);
-    exits(&nothing, 0);
+    assert_exit(&nothing, 0);
     assert!(text(&nothing.stdout).starts_with("nothing to change"));
     let nameless = run(&node.address, &["plan", "create", "-f", file, "-o", "name"]);
-    exits(&nameless, 0);
+    assert_exit(&nameless, 0);
     assert!(nameless.stdout.is_empty(), "an empty plan has no name");
 
     std::fs::write(&path, "[[keyspaces]]\nname = \"default\"\nw = 2\n").unwrap();
     let other = run(&node.address, &["plan", "diff", "-f", file, "--exit-code"]);
-    exits(&other, 11);
+    assert_exit(&other, 11);
     assert_eq!(text(&other.stdout), "DIFFERENCE\n~ keyspace default W 1 -> 2\n");
     let other = run(&node.address, &["plan", "diff", "-f", file, "-o", "json"]);
-    exits(&other, 0);
+    assert_exit(&other, 0);
     assert_eq!(json(&other.stdout)["data"][0]["change"]["set_keyspace"]["w"], 2);
     std::fs::write(&path, "[[nodes]]\nname = 1\n").unwrap();
-    fails(&run(&node.address, &["plan", "diff", "-f", file]), 2);
+    assert_failure(&run(&node.address, &["plan", "diff", "-f", file]), 2);
 }
 
 #[test]
 fn a_node_is_drained_and_waited_for() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().requests = 3;
     let drained = run(&node.address, &["nodes", "drain", "n1", "--wait", "--yes", "-o", "json"]);
-    exits(&drained, 0);
+    assert_exit(&drained, 0);
     let answer = json(&drained.stdout);
     assert_eq!(
         (&answer["schema"], &answer["data"]["requests"]),
         (&"kvctl.nodes.drain/v1".into(), &0.into())
     );
-    assert_eq!(node.plans.lock().unwrap().drained.len(), 3, "the drain must poll until no requests are in flight");
+    assert_eq!(
+        node.plans.lock().unwrap().drained.len(),
+        3,
+        "the drain must poll until no requests are in flight"
+    );
     node.plans.lock().unwrap().requests = 1_000_000;
     let args = ["nodes", "drain", "n1", "--wait", "--yes", "--timeout", "300ms"];
-    fails(&run(&node.address, &args), 7);
-    exits(&run(&node.address, &["nodes", "undrain", "n1", "--yes"]), 0);
+    assert_failure(&run(&node.address, &args), 7);
+    assert_exit(&run(&node.address, &["nodes", "undrain", "n1", "--yes"]), 0);
     assert!(!node.plans.lock().unwrap().drained.last().unwrap().on);
-    fails(&run(&node.address, &["nodes", "drain", "n9", "--yes"]), 3);
+    assert_failure(&run(&node.address, &["nodes", "drain", "n9", "--yes"]), 3);
 
-    exits(&run(&node.address, &["nodes", "wait", "n1", "--for", "up"]), 0);
-    exits(&run(&node.address, &["nodes", "wait", "n9", "--for", "left"]), 0);
-    fails(&run(&node.address, &["nodes", "wait", "n9", "--for", "up"]), 3);
+    assert_exit(&run(&node.address, &["nodes", "wait", "n1", "--for", "up"]), 0);
+    assert_exit(&run(&node.address, &["nodes", "wait", "n9", "--for", "left"]), 0);
+    assert_failure(&run(&node.address, &["nodes", "wait", "n9", "--for", "up"]), 3);
     let args = ["nodes", "wait", "n1", "--for", "in-sync", "--timeout", "300ms"];
     let late = run(&node.address, &args);
-    fails(&late, 7);
+    assert_failure(&late, 7);
     assert!(stderr(&late).contains("  why    may be missing writes\n"), "{}", stderr(&late));
     let member = Membership::Joining as i32;
     node.plans.lock().unwrap().node = NodeView {
@@ -492,17 +511,17 @@ fn a_node_is_drained_and_waited_for() {
     assert!(text(&list.stdout).contains("up, joining, draining"), "{}", text(&list.stdout));
     assert!(stderr(&run(&node.address, &args)).contains("  why    is joining\n"));
     node.plans.lock().unwrap().node.membership = Membership::Member as i32;
-    exits(&run(&node.address, &args), 0);
+    assert_exit(&run(&node.address, &args), 0);
 }
 
 #[test]
 fn check_exits_0_or_11_and_gives_each_rule_its_reason() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     let check = |require: &str| run(&node.address, &["check", "--require", require]);
-    exits(&run(&node.address, &["check"]), 0);
-    exits(&check("healthy, ring-agreed,no-ops,safe-to-stop:n1"), 0);
+    assert_exit(&run(&node.address, &["check"]), 0);
+    assert_exit(&check("healthy, ring-agreed,no-ops,safe-to-stop:n1"), 0);
     let margin = check("no-ops,margin>=0,lag<10s");
-    exits(&margin, 11);
+    assert_exit(&margin, 11);
     let expected = "\
 RULE       OK   REASON
 no-ops     yes  no operation is in progress
@@ -511,20 +530,20 @@ lag<10s    no   n1 may be missing writes
 ";
     assert_eq!(text(&margin.stdout), expected);
     node.plans.lock().unwrap().margin = Some(1);
-    exits(&check("margin>=1"), 0);
+    assert_exit(&check("margin>=1"), 0);
     let two = check("margin>=2");
-    exits(&two, 11);
+    assert_exit(&two, 11);
     assert!(text(&two.stdout).contains("default #3 has a margin of 1"), "{}", text(&two.stdout));
     // The exit code reports the result even if the reasons cannot be written.
     for (require, code) in [("healthy", 0), ("margin>=2", 11)] {
         let home = tempfile::tempdir().unwrap();
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let mut check = kvctl(home.path(), &node.address, &["check", "--require", require]);
-        exits(&check.stdout(full).output().unwrap(), code);
+        assert_exit(&check.stdout(full).output().unwrap(), code);
     }
     node.plans.lock().unwrap().safe = false;
     let unsafe_ = run(&node.address, &["check", "--require", "safe-to-stop:n1", "-o", "json"]);
-    exits(&unsafe_, 11);
+    assert_exit(&unsafe_, 11);
     let report = json(&unsafe_.stdout);
     assert_eq!(
         (&report["schema"], &report["data"]["ok"]),
@@ -534,9 +553,9 @@ lag<10s    no   n1 may be missing writes
         report["data"]["rules"][0]["reason"],
         "7 partitions would be below R or W in default"
     );
-    fails(&check("safe-to-stop:n9"), 3);
+    assert_failure(&check("safe-to-stop:n9"), 3);
     let unknown = check("healthy,frobnicate");
-    fails(&unknown, 2);
+    assert_failure(&unknown, 2);
     assert!(
         stderr(&unknown).contains("healthy, ring-agreed, margin>=N, lag<TIME"),
         "{}",
@@ -545,52 +564,52 @@ lag<10s    no   n1 may be missing writes
 }
 
 #[test]
-fn check_waits_until_it_is_so_or_the_time_is_up() {
-    let node = Node::start(1);
+fn check_waits_until_rules_hold_or_timeout() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().safe = false;
     let args = ["check", "--require", "safe-to-stop:n1", "--wait", "--timeout", "400ms"];
     let start = Instant::now();
-    exits(&run(&node.address, &args), 11);
+    assert_exit(&run(&node.address, &args), 11);
     assert!(start.elapsed() >= Duration::from_millis(400));
     let home = tempfile::tempdir().unwrap();
     let args = ["check", "--require", "safe-to-stop:n1", "--wait", "--timeout", "20s"];
-    let asked = || node.plans.lock().unwrap().safety_asked;
+    let asked = || node.plans.lock().unwrap().safety_requests;
     let before = asked();
-    let going = Going::start(kvctl(home.path(), &node.address, &args));
+    let running = RunningCommand::start(kvctl(home.path(), &node.address, &args));
     let deadline = Instant::now() + Duration::from_secs(20);
     while asked() == before {
         assert!(Instant::now() < deadline, "timed out waiting for the safety request");
         std::thread::sleep(Duration::from_millis(10)); // polling interval
     }
     node.plans.lock().unwrap().safe = true;
-    exits(&going.ended(), 0);
+    assert_exit(&running.wait(), 0);
 }
 
 #[test]
-fn a_quorum_is_shown_and_tried() {
-    let node = Node::start(1);
+fn quorum_show_and_what_if_report_guarantees() {
+    let node = StubNode::start(1);
     let show = run(&node.address, &["quorum", "show", "-k", "billing"]);
-    exits(&show, 0);
+    assert_exit(&show, 0);
     let expected = "\
 KEYSPACE  N  R  W  MODE    GETS FAIL  PUTS FAIL  GETS SURVIVE  PUTS SURVIVE  READS
 billing   3  2  3  strict  0/4        1/4        0             0             see the last write
 ";
     assert_eq!(text(&show.stdout), expected);
     let tried = run(&node.address, &["quorum", "what-if", "-k", "billing", "--w", "2"]);
-    exits(&tried, 0);
+    assert_exit(&tried, 0);
     assert!(text(&tried.stdout).starts_with(
         "W3 strict → W2 strict   gets failing now 0/4 → 0/4   puts failing now 1/4 → 0/4   "
     ));
     let tried = run(&node.address, &["quorum", "what-if", "--w", "2", "-o", "json"]);
     let answer = json(&tried.stdout);
     assert_eq!((&answer["data"]["now"]["w"], &answer["data"]["then"]["w"]), (&3.into(), &2.into()));
-    fails(&run(&node.address, &["quorum", "show", "-k", "nope"]), 3);
-    fails(&run(&node.address, &["quorum", "what-if"]), 2);
+    assert_failure(&run(&node.address, &["quorum", "show", "-k", "nope"]), 3);
+    assert_failure(&run(&node.address, &["quorum", "what-if"]), 2);
 }
 
 #[test]
-fn status_says_who_may_be_stopped() {
-    let node = Node::start(1);
+fn status_shows_which_nodes_are_safe_to_stop() {
+    let node = StubNode::start(1);
     node.plans.lock().unwrap().safe = false;
     let status = run(&node.address, &["status"]);
     let shown = text(&status.stdout);
@@ -603,17 +622,17 @@ fn status_says_who_may_be_stopped() {
 }
 
 #[test]
-fn little_is_rebalanced_only_beyond_the_threshold() {
-    let node = Node::start(1);
+fn rebalance_runs_only_beyond_the_threshold() {
+    let node = StubNode::start(1);
     let near = NodeView { share_ratio: 0.52, fair_ratio: 0.5, ..Default::default() };
     node.plans.lock().unwrap().node = near;
     let done = run(&node.address, &["rebalance", "--threshold", "5%"]);
-    exits(&done, 0);
+    assert_exit(&done, 0);
     assert!(
         stderr(&done).contains("n1 has the largest deviation from its fair share: 4.0%"),
         "{}",
         stderr(&done)
     );
-    assert!(node.plans.lock().unwrap().made.is_empty());
-    fails(&run(&node.address, &["rebalance", "--threshold", "1%"]), 9);
+    assert!(node.plans.lock().unwrap().plan_requests.is_empty());
+    assert_failure(&run(&node.address, &["rebalance", "--threshold", "1%"]), 9);
 }

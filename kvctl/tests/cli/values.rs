@@ -4,65 +4,65 @@
 use crate::stub::*;
 
 #[test]
-fn a_context_kvctl_did_not_print_exits_4() {
+fn invalid_context_exits_4() {
     for context in ["nonsense", "kvc1.*", "kvc2.AAAA"] {
-        let output = run(nowhere(), &["put", "k", "v", "--context", context]);
-        fails(&output, 4);
+        let output = run(closed_address(), &["put", "k", "v", "--context", context]);
+        assert_failure(&output, 4);
         assert!(text(&output.stderr).starts_with("error[CONTEXT_INVALID]"));
     }
 }
 
 #[test]
 fn values_come_back_byte_for_byte() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     let every_byte: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     for value in [&every_byte[..], b"", b"text", b"\n", b"a\r\n\0"] {
         let put = run_with_stdin(&node.address, &["put", "k"], value);
-        exits(&put, 0);
+        assert_exit(&put, 0);
         assert!(put.stdout.is_empty() && put.stderr.is_empty());
         let get = run(&node.address, &["get", "k"]);
-        exits(&get, 0);
+        assert_exit(&get, 0);
         assert!(get.stdout == value);
     }
-    exits(&run(&node.address, &["put", "k", "-5"]), 0);
+    assert_exit(&run(&node.address, &["put", "k", "-5"]), 0);
     assert_eq!(run(&node.address, &["get", "k"]).stdout, b"-5");
-    exits(&run(&node.address, &["put", "--key-hex", "00ff", "--value-b64", "AP8="]), 0);
+    assert_exit(&run(&node.address, &["put", "--key-hex", "00ff", "--value-b64", "AP8="]), 0);
     assert_eq!(run(&node.address, &["get", "--key-b64", "AP8="]).stdout, b"\0\xff");
-    exits(&run(&node.address, &["put", "--key-hex", "00ff", "plain"]), 0);
+    assert_exit(&run(&node.address, &["put", "--key-hex", "00ff", "plain"]), 0);
     assert_eq!(run(&node.address, &["get", "--key-hex", "00ff"]).stdout, b"plain");
 }
 
 #[test]
 fn a_missing_key_is_not_an_empty_value() {
-    let node = Node::start(1);
-    fails(&run(&node.address, &["get", "k"]), 3);
-    fails(&run(&node.address, &["get", "k", "-o", "json"]), 3);
-    exits(&run(&node.address, &["exists", "k"]), 3);
-    exits(&run_with_stdin(&node.address, &["put", "k"], b""), 0);
-    exits(&run(&node.address, &["get", "k"]), 0);
-    exits(&run(&node.address, &["exists", "k"]), 0);
-    exits(&run(&node.address, &["delete", "k", "--must-exist"]), 0);
-    exits(&run(&node.address, &["exists", "k"]), 3);
-    exits(&run(&node.address, &["delete", "k"]), 0);
-    fails(&run(&node.address, &["delete", "k", "--must-exist"]), 3);
+    let node = StubNode::start(1);
+    assert_failure(&run(&node.address, &["get", "k"]), 3);
+    assert_failure(&run(&node.address, &["get", "k", "-o", "json"]), 3);
+    assert_exit(&run(&node.address, &["exists", "k"]), 3);
+    assert_exit(&run_with_stdin(&node.address, &["put", "k"], b""), 0);
+    assert_exit(&run(&node.address, &["get", "k"]), 0);
+    assert_exit(&run(&node.address, &["exists", "k"]), 0);
+    assert_exit(&run(&node.address, &["delete", "k", "--must-exist"]), 0);
+    assert_exit(&run(&node.address, &["exists", "k"]), 3);
+    assert_exit(&run(&node.address, &["delete", "k"]), 0);
+    assert_failure(&run(&node.address, &["delete", "k", "--must-exist"]), 3);
 }
 
 #[test]
-fn of_siblings_none_is_picked_and_none_is_lost() {
-    let node = Node::start(1);
+fn siblings_are_never_picked_implicitly_or_lost() {
+    let node = StubNode::start(1);
     let at = node.address.as_str();
-    exits(&run(at, &["put", "k", "one", "--blind"]), 0);
-    exits(&run(at, &["put", "k", "three", "--blind"]), 0);
+    assert_exit(&run(at, &["put", "k", "one", "--blind"]), 0);
+    assert_exit(&run(at, &["put", "k", "three", "--blind"]), 0);
 
     let get = run(at, &["get", "k"]);
-    fails(&get, 4);
+    assert_failure(&get, 4);
     let stderr = text(&get.stderr);
     assert!(stderr.starts_with("error[SIBLINGS]: k has 2 concurrent values\n"), "{stderr}");
     assert!(stderr.contains("\n  0  3 B  sha256:7692c3ad3540"), "{stderr}");
     assert!(stderr.contains("three"), "{stderr}");
 
     let all = run(at, &["get", "k", "-o", "json"]);
-    exits(&all, 0);
+    assert_exit(&all, 0);
     let answer = json(&all.stdout);
     assert_eq!(answer["schema"], "kvctl.get/v1");
     assert_eq!(answer["siblings"].as_array().unwrap().len(), 2);
@@ -72,85 +72,85 @@ fn of_siblings_none_is_picked_and_none_is_lost() {
 
     assert_eq!(run(at, &["get", "k", "--sibling", "1"]).stdout, b"three");
     assert_eq!(run(at, &["get", "k", "--sibling", "newest"]).stdout, b"three");
-    fails(&run(at, &["get", "k", "--sibling", "2"]), 3);
+    assert_failure(&run(at, &["get", "k", "--sibling", "2"]), 3);
     let folder = tempfile::tempdir().unwrap();
     let into = folder.path().to_str().unwrap();
-    exits(&run(at, &["get", "k", "--sibling", "all", "--out-dir", into]), 0);
+    assert_exit(&run(at, &["get", "k", "--sibling", "all", "--out-dir", into]), 0);
     assert_eq!(std::fs::read(folder.path().join("k~1")).unwrap(), b"three");
 
-    fails(&run(at, &["put", "k", "mine"]), 4);
-    fails(&run(at, &["delete", "k"]), 4);
-    exits(&run(at, &["put", "k", "merged", "--resolve"]), 0);
+    assert_failure(&run(at, &["put", "k", "mine"]), 4);
+    assert_failure(&run(at, &["delete", "k"]), 4);
+    assert_exit(&run(at, &["put", "k", "merged", "--resolve"]), 0);
     assert_eq!(run(at, &["get", "k"]).stdout, b"merged");
 }
 
 #[test]
-fn read_change_write_replaces_only_what_was_read() {
-    let node = Node::start(1);
+fn read_modify_write_replaces_only_the_value_read() {
+    let node = StubNode::start(1);
     let at = node.address.as_str();
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (context, value) = (file("c"), file("v"));
     let from_file = format!("@{context}");
-    exits(&run(at, &["put", "k", "1"]), 0);
-    exits(&run(at, &["get", "k", "--context-out", &context, "--out", &value]), 0);
+    assert_exit(&run(at, &["put", "k", "1"]), 0);
+    assert_exit(&run(at, &["get", "k", "--context-out", &context, "--out", &value]), 0);
     assert_eq!(std::fs::read(&value).unwrap(), b"1");
-    exits(&run(at, &["put", "k", "2", "--context", &from_file]), 0);
+    assert_exit(&run(at, &["put", "k", "2", "--context", &from_file]), 0);
     assert_eq!(run(at, &["get", "k"]).stdout, b"2");
 
     // The context predates "2", so "3" does not replace that value.
     let put = run(at, &["put", "k", "3", "--context", &from_file]);
-    exits(&put, 0);
+    assert_exit(&put, 0);
     assert_eq!(text(&put.stderr), "note: k now has 2 concurrent values\n");
-    fails(&run(at, &["get", "k", "--out", &value]), 4);
+    assert_failure(&run(at, &["get", "k", "--out", &value]), 4);
     assert_eq!(std::fs::read(&value).unwrap(), b"1", "a failed get must leave the file unchanged");
 }
 
 #[test]
-fn several_keys_are_told_apart() {
-    let node = Node::start(1);
+fn multi_key_get_reports_each_key_separately() {
+    let node = StubNode::start(1);
     let at = node.address.as_str();
-    exits(&run(at, &["put", "a", "1"]), 0);
-    exits(&run(at, &["put", "x/y", "2"]), 0);
+    assert_exit(&run(at, &["put", "a", "1"]), 0);
+    assert_exit(&run(at, &["put", "x/y", "2"]), 0);
     let folder = tempfile::tempdir().unwrap();
     let into = folder.path().to_str().unwrap();
-    exits(&run(at, &["get", "a", "x/y", "--out-dir", into]), 0);
+    assert_exit(&run(at, &["get", "a", "x/y", "--out-dir", into]), 0);
     assert_eq!(std::fs::read(folder.path().join("x%2Fy")).unwrap(), b"2");
     let partly = run(at, &["get", "a", "nope", "-o", "jsonl"]);
-    exits(&partly, 12);
+    assert_exit(&partly, 12);
     assert_eq!(json(&partly.stdout)["key"], "a");
     assert_eq!(json(&partly.stderr)["error"]["code"], "NOT_FOUND");
 }
 
 #[test]
-fn a_damaged_value_is_not_handed_out() {
-    let node = Node::start(1);
-    exits(&run(&node.address, &["put", "damaged", "v"]), 0);
+fn corrupt_value_is_not_returned() {
+    let node = StubNode::start(1);
+    assert_exit(&run(&node.address, &["put", "damaged", "v"]), 0);
     let get = run(&node.address, &["get", "damaged"]);
-    fails(&get, 1);
+    assert_failure(&get, 1);
     assert!(text(&get.stderr).starts_with("error[CHECKSUM_MISMATCH]"));
 }
 
 #[test]
-fn a_typed_error_keeps_its_code_and_words() {
-    let node = Node::start(1);
+fn server_error_keeps_its_code_and_outcome() {
+    let node = StubNode::start(1);
     let put = run(&node.address, &["put", "k", "v", "--w", "9", "-o", "json"]);
-    fails(&put, 2);
+    assert_failure(&put, 2);
     let error = &json(&put.stderr)["error"];
     assert_eq!(error["code"], "QUORUM_INVALID");
     assert_eq!(error["outcome"], "not_applied");
 }
 
 #[test]
-fn a_value_that_nobody_gave_is_not_an_empty_one() {
-    let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+fn omitted_value_is_not_treated_as_empty() {
+    let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    exits(&run(at, &["put", "mode", "strict"]), 0);
+    assert_exit(&run(at, &["put", "mode", "strict"]), 0);
     // The test's stdin is the null device, as in cron and CI.
     for option in ["-q", "-v", "--yes"] {
-        fails(&run(at, &["put", "mode", option]), 2);
+        assert_failure(&run(at, &["put", "mode", option]), 2);
     }
-    exits(&run(at, &["put", "option", "--", "-q"]), 0);
+    assert_exit(&run(at, &["put", "option", "--", "-q"]), 0);
     assert_eq!(run(at, &["get", "option"]).stdout, b"-q");
 
     let list = home.path().join("list");
@@ -170,10 +170,10 @@ fn a_value_that_nobody_gave_is_not_an_empty_one() {
     // A file, a pipe and explicitly requested stdin are valid values even if they are empty.
     for (args, expected) in [(&["put", "k"][..], "a 1\nmode\nb 2\n"), (&["put", "k", ""], "")] {
         let mut put = kvctl(home.path(), at, args);
-        exits(&put.stdin(std::fs::File::open(&list).unwrap()).output().unwrap(), 0);
+        assert_exit(&put.stdin(std::fs::File::open(&list).unwrap()).output().unwrap(), 0);
         assert_eq!(text(&run(at, &["get", "k"]).stdout), expected);
     }
-    exits(&run_with_stdin(at, &["put", "k"], b""), 0);
-    exits(&run(at, &["put", "mode", "--value-file", "-"]), 0);
+    assert_exit(&run_with_stdin(at, &["put", "k"], b""), 0);
+    assert_exit(&run(at, &["put", "mode", "--value-file", "-"]), 0);
     assert_eq!(run(at, &["get", "mode"]).stdout, b"");
 }

@@ -3,8 +3,8 @@
 use crate::stub::*;
 
 #[test]
-fn repair_tells_when_nodes_last_had_all_the_same_and_never_makes_a_time_up() {
-    let node = Node::start(1);
+fn repair_status_shows_last_match_time_or_null() {
+    let node = StubNode::start(1);
     let all = run(&node.address, &["repair", "status", "-o", "json"]);
     assert_eq!(all.status.code(), Some(11), "the comparison with n3 must fail");
     let pairs = &json(&all.stdout)["data"][0]["pairs"];
@@ -13,15 +13,15 @@ fn repair_tells_when_nodes_last_had_all_the_same_and_never_makes_a_time_up() {
     assert_eq!((&pairs[0]["state"], &pairs[1]["state"]), (&"matched".into(), &"failed".into()));
 
     let one = run(&node.address, &["repair", "start", "--node", "n1"]);
-    exits(&one, 0);
+    assert_exit(&one, 0);
     assert!(text(&one.stdout).starts_with("NODE  PEER  STATE"), "{}", text(&one.stdout));
 }
 
 #[test]
 fn status_and_nodes_come_from_one_view() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     let status = run(&node.address, &["status"]);
-    exits(&status, 0);
+    assert_exit(&status, 0);
     let shown = text(&status.stdout);
     assert!(shown.starts_with(
         "cluster fake (01010101)  ring 1, agreed by 1 of 1 live nodes  seen via n1\n"
@@ -36,14 +36,14 @@ fn status_and_nodes_come_from_one_view() {
     assert_eq!(list["schema"], "kvctl.nodes.list/v1");
     assert_eq!((&list["viewpoint"], &list["ring"]), (&"n1".into(), &"1".into()));
     assert!(list["data"][0]["stats"].is_null(), "unreported statistics must be null");
-    fails(&run(&node.address, &["nodes", "show", "n9"]), 3);
+    assert_failure(&run(&node.address, &["nodes", "show", "n9"]), 3);
     let version = json(&run(&node.address, &["version", "-o", "json"]).stdout);
     assert_eq!(version["data"]["kvd"], "0.0.0-fake");
 }
 
 #[test]
-fn nodes_are_listed_as_people_count_them() {
-    let node = Node::start(1);
+fn nodes_are_listed_in_natural_order() {
+    let node = StubNode::start(1);
     let others = ["n10", "n11", "n2"].map(|name| proto::v1::NodeView {
         name: name.into(),
         zone: if name == "n2" { "rack10" } else { "rack9" }.into(),
@@ -52,7 +52,7 @@ fn nodes_are_listed_as_people_count_them() {
     node.plans.lock().unwrap().others = others.into();
     let listed = |args: &[&str]| {
         let output = run(&node.address, &[args, &["-o", "name"]].concat());
-        exits(&output, 0);
+        assert_exit(&output, 0);
         text(&output.stdout).replace('\n', " ")
     };
     assert_eq!(listed(&["nodes", "list"]), "n1 n2 n10 n11 ");
@@ -63,39 +63,39 @@ fn nodes_are_listed_as_people_count_them() {
 }
 
 /// Reads the next line of a command's output.
-fn line(stdout: &mut impl std::io::BufRead) -> String {
+fn read_line(stdout: &mut impl std::io::BufRead) -> String {
     let mut line = String::new();
     assert!(stdout.read_line(&mut line).unwrap() > 0, "the command exited early");
     line
 }
 
 #[test]
-fn who_watches_the_status_hears_what_changes() {
-    let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+fn status_watch_reports_changes() {
+    let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let watch = |args: &[&str]| {
         let args = [&["status", "--watch=10ms", "--ascii"][..], args].concat();
         let mut child = kvctl(home.path(), &node.address, &args).spawn().unwrap();
         let stdout = std::io::BufReader::new(child.stdout.take().unwrap());
         (child, stdout)
     };
-    let (mut lines, mut said) = watch(&[]);
-    let (mut documents, mut told) = watch(&["-o", "jsonl"]);
-    assert!(line(&mut said).ends_with("Z  OK  all 1 nodes up\n"));
-    assert_eq!(json(line(&mut told).as_bytes())["schema"], "kvctl.status/v1");
+    let (mut lines, mut text_output) = watch(&[]);
+    let (mut documents, mut json_output) = watch(&["-o", "jsonl"]);
+    assert!(read_line(&mut text_output).ends_with("Z  OK  all 1 nodes up\n"));
+    assert_eq!(json(read_line(&mut json_output).as_bytes())["schema"], "kvctl.status/v1");
     let other = proto::v1::NodeView { name: "n2".into(), state: 1, ..Default::default() };
     node.plans.lock().unwrap().others = vec![other];
-    assert!(line(&mut said).ends_with("Z  n2 was added: up\n"));
-    assert_eq!(json(line(&mut told).as_bytes())["data"]["nodes"][1]["name"], "n2");
+    assert!(read_line(&mut text_output).ends_with("Z  n2 was added: up\n"));
+    assert_eq!(json(read_line(&mut json_output).as_bytes())["data"]["nodes"][1]["name"], "n2");
     drop(node);
     assert_eq!(lines.wait().unwrap().code(), Some(6), "no node is reachable any more");
     assert_eq!(documents.wait().unwrap().code(), Some(6));
-    fails(&run(nowhere(), &["status", "--watch", "-o", "json"]), 2);
+    assert_failure(&run(closed_address(), &["status", "--watch", "-o", "json"]), 2);
 }
 
 #[test]
-fn events_are_told_once_with_who_saw_them() {
+fn events_are_listed_once_with_their_observers() {
     use proto::v1::{Event, Level, NodeEvents};
-    let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+    let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let event = |seq, text: &str| {
         let level = Level::Degraded as i32;
         Event { seq, at_ms: seq * 1000, level, text: text.into() }
@@ -105,7 +105,7 @@ fn events_are_told_once_with_who_saw_them() {
     let down = || vec![event(1, "n3 down")];
     node.plans.lock().unwrap().events = vec![seen_by("n10", down()), seen_by("n2", down())];
     let listed = run(&node.address, &["events", "-o", "tsv"]);
-    exits(&listed, 0);
+    assert_exit(&listed, 0);
     let expected =
         "at\tlevel\tevent\tseen_by\n1970-01-01T00:00:01.000Z\tdegraded\tn3 down\tn2 n10\n";
     assert_eq!(text(&listed.stdout), expected);
@@ -113,24 +113,28 @@ fn events_are_told_once_with_who_saw_them() {
     let mut follow = kvctl(home.path(), &node.address, &["events", "--follow", "-o", "jsonl"]);
     let mut child = follow.spawn().unwrap();
     let mut stdout = std::io::BufReader::new(child.stdout.take().unwrap());
-    assert_eq!(json(line(&mut stdout).as_bytes())["nodes"], serde_json::json!(["n2", "n10"]));
+    assert_eq!(json(read_line(&mut stdout).as_bytes())["nodes"], serde_json::json!(["n2", "n10"]));
     let both = vec![event(1, "n3 down"), event(2, "n3 up")];
     node.plans.lock().unwrap().events = vec![seen_by("n2", both)];
-    assert_eq!(json(line(&mut stdout).as_bytes())["text"], "n3 up", "the first event must not be repeated");
+    assert_eq!(
+        json(read_line(&mut stdout).as_bytes())["text"],
+        "n3 up",
+        "the first event must not be repeated"
+    );
     child.kill().unwrap();
     child.wait().unwrap();
 
     let silent = NodeEvents { node: "n3".into(), error: "not up".into(), ..Default::default() };
     node.plans.lock().unwrap().events = vec![silent];
-    exits(&run(&node.address, &["events"]), 12);
-    fails(&run(&node.address, &["events", "--follow", "-o", "json"]), 2);
+    assert_exit(&run(&node.address, &["events"]), 12);
+    assert_failure(&run(&node.address, &["events", "--follow", "-o", "json"]), 2);
 }
 
 #[test]
-fn the_ring_shows_owners_what_is_live_and_what_is_behind() {
-    let node = Node::start(1);
+fn ring_shows_owners_liveness_and_lag() {
+    let node = StubNode::start(1);
     let ring = run(&node.address, &["ring", "show", "--ascii"]);
-    exits(&ring, 0);
+    assert_exit(&ring, 0);
     let expected = "\
 layout   4 partitions  keyspace default N=1
   #0      ..X.
@@ -146,7 +150,7 @@ PART  TOKENS       REPLICAS  LIVE  LAG       CHECKED
     let lagging = run(&node.address, &["ring", "show", "--lagging", "--node", "n1", "-o", "name"]);
     assert_eq!(text(&lagging.stdout), "1\n3\n");
     let ring = run(&node.address, &["ring", "show", "--ascii", "--by", "node"]);
-    exits(&ring, 0);
+    assert_exit(&ring, 0);
     let expected = "\
 layout   4 partitions  keyspace default N=1
   #0      ..X.
@@ -165,14 +169,14 @@ n1    a     1       up     4       4      100.0%  0.0%  -
     assert!(replica(2)["checked_ms"].is_null() && replica(3)["lag_ms"].is_null());
     let wide = run(&node.address, &["ring", "show", "-o", "tsv"]);
     assert_eq!(text(&wide.stdout).lines().count(), 5);
-    fails(&run(&node.address, &["ring", "show", "-k", "nope"]), 3);
+    assert_failure(&run(&node.address, &["ring", "show", "-k", "nope"]), 3);
 }
 
 #[test]
 fn a_key_is_located_by_its_md5() {
-    let node = Node::start(1);
+    let node = StubNode::start(1);
     let located = run(&node.address, &["locate", "user:42"]);
-    exits(&located, 0);
+    assert_exit(&located, 0);
     let shown = text(&located.stdout);
     assert!(shown.contains("token      56dadf1868c3ba340467c942a86c29de\n"), "{shown}");
     assert!(shown.contains("partition  #1  tokens 40000000… to 7fffffff…\n"), "{shown}");
@@ -182,35 +186,38 @@ fn a_key_is_located_by_its_md5() {
 }
 
 #[test]
-fn keyspaces_are_made_and_shown() {
-    let node = Node::start(1);
+fn keyspaces_are_created_and_shown() {
+    let node = StubNode::start(1);
     let list = run(&node.address, &["keyspaces", "list"]);
-    exits(&list, 0);
+    assert_exit(&list, 0);
     assert!(text(&list.stdout).contains("\ndefault   1  1  1  sloppy  8.0 MiB    off          4 "));
-    exits(&run(&node.address, &["keyspaces", "show", "default"]), 0);
-    fails(&run(&node.address, &["keyspaces", "show", "nope"]), 3);
-    fails(&run(&node.address, &["keyspaces", "create", "default"]), 4);
+    assert_exit(&run(&node.address, &["keyspaces", "show", "default"]), 0);
+    assert_failure(&run(&node.address, &["keyspaces", "show", "nope"]), 3);
+    assert_failure(&run(&node.address, &["keyspaces", "create", "default"]), 4);
     let create = ["keyspaces", "create", "b", "--w", "3", "--mode", "strict", "-o", "json"];
-    let made = json(&run(&node.address, &create).stdout);
-    assert_eq!((&made["data"]["r"], &made["data"]["w"]), (&2.into(), &3.into()));
-    assert_eq!(made["data"]["mode"], "strict");
-    assert_eq!(made["data"]["compression"], "off");
+    let created = json(&run(&node.address, &create).stdout);
+    assert_eq!((&created["data"]["r"], &created["data"]["w"]), (&2.into(), &3.into()));
+    assert_eq!(created["data"]["mode"], "strict");
+    assert_eq!(created["data"]["compression"], "off");
     for codec in ["off", "lz4", "zstd"] {
         let create = ["keyspaces", "create", "c", "--compression", codec];
         let table = run(&node.address, &create);
         assert!(text(&table.stdout).contains(&format!("8.0 MiB    {codec} ")), "{codec}");
-        let made = json(&run(&node.address, &[&create[..], &["-o", "json"]].concat()).stdout);
-        assert_eq!(made["data"]["compression"], codec);
+        let created = json(&run(&node.address, &[&create[..], &["-o", "json"]].concat()).stdout);
+        assert_eq!(created["data"]["compression"], codec);
     }
-    fails(&run(&node.address, &["keyspaces", "create", "c", "--compression", "gzip"]), 2);
+    assert_failure(&run(&node.address, &["keyspaces", "create", "c", "--compression", "gzip"]), 2);
 }
 
 #[test]
-fn a_cluster_is_made_through_its_first_member() {
-    let node = Node::start(1);
+fn cluster_is_created_through_its_first_member() {
+    let node = StubNode::start(1);
     let member = format!("n1={}", node.address);
-    let made = run(nowhere(), &["cluster", "init", "--name", "fake", &member, "--yes"]);
-    exits(&made, 0);
-    assert!(text(&made.stdout).starts_with("cluster fake (01010101)"));
-    fails(&run(nowhere(), &["cluster", "init", "--name", "taken", &member, "--yes"]), 4);
+    let created = run(closed_address(), &["cluster", "init", "--name", "fake", &member, "--yes"]);
+    assert_exit(&created, 0);
+    assert!(text(&created.stdout).starts_with("cluster fake (01010101)"));
+    assert_failure(
+        &run(closed_address(), &["cluster", "init", "--name", "taken", &member, "--yes"]),
+        4,
+    );
 }

@@ -1,6 +1,6 @@
 //! The admin gRPC service, which kvctl and kvtop call.
 
-use super::caller::{check, check_admin, check_known, check_known_to, session};
+use super::caller::{check_admin, check_keyspace_right, check_known, check_session_known, session};
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use kvd_cluster::node::{Node, deadline};
 use kvd_cluster::replica::read_copy;
 use kvd_coordinator::{value, wire_dot};
 use kvd_core::key::Key;
-use kvd_core::placement::preference::preference;
+use kvd_core::placement::preference::preference_list;
 use kvd_core::version::object::Object;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
@@ -64,20 +64,20 @@ impl AdminService {
     ///
     /// The request runs in its own task, so it completes and is logged even if the client
     /// disconnects.
-    async fn act<T, R, F>(
+    async fn run_audited<T, R, F>(
         &self,
         request: Request<T>,
-        what: &str,
-        on: String,
+        action: &str,
+        target: String,
         act: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
-        made: impl FnOnce(&R) -> String + Send + 'static,
+        describe_result: impl FnOnce(&R) -> String + Send + 'static,
     ) -> Result<Response<R>, Status>
     where
         T: Send + 'static,
         R: Message + 'static,
         F: Future<Output = Result<R, Failure>> + Send + 'static,
     {
-        let (daemon, what) = (Arc::clone(&self.daemon), what.to_owned());
+        let (daemon, action) = (Arc::clone(&self.daemon), action.to_owned());
         let work = self.daemon.node.run(async move {
             let node = &daemon.node;
             let session = session(request.extensions()).cloned();
@@ -85,32 +85,37 @@ impl AdminService {
                 Ok(()) => respond(act(Arc::clone(&daemon), request.into_inner()).await),
                 Err(refused) => Err(refused),
             };
-            let on = match &outcome {
-                Ok(reply) => format!("{on} {}", made(reply.get_ref())),
-                Err(_) => on,
+            let target = match &outcome {
+                Ok(reply) => format!("{target} {}", describe_result(reply.get_ref())),
+                Err(_) => target,
             };
             let name = session.as_ref().and_then(|session| session.name());
             // Rejections of unknown clients are not logged, because they could flood the audit log.
-            if outcome.is_ok() || node.security.access.load().knows(name) {
-                let heard = outcome.as_ref().map(|_| ());
+            if outcome.is_ok() || node.security.access.load().can_view_status(name) {
+                let result = outcome.as_ref().map(|_| ());
                 // Writing the audit log blocks on disk I/O.
                 tokio::task::block_in_place(|| {
                     let from = session.as_ref().map(|session| session.from);
-                    node.security.audit.add(Caller { name, from }, &what, on.trim(), heard);
+                    node.security.audit.record(
+                        Caller { name, from },
+                        &action,
+                        target.trim(),
+                        result,
+                    );
                 });
             }
             outcome
         });
-        work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::stopped_midway())))
+        work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::interrupted_by_shutdown())))
     }
 
     /// Runs the request through [`Self::run_audited`] if `is_mutation` is set. Otherwise runs it as
     /// a read-only request, which any known client may make.
-    async fn act_if<T, R, F>(
+    async fn run_audited_if<T, R, F>(
         &self,
-        acts: bool,
+        is_mutation: bool,
         request: Request<T>,
-        (what, on): (&str, String),
+        (action, target): (&str, String),
         act: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
     ) -> Result<Response<R>, Status>
     where
@@ -118,8 +123,8 @@ impl AdminService {
         R: Message + 'static,
         F: Future<Output = Result<R, Failure>> + Send + 'static,
     {
-        if acts {
-            return self.act(request, what, on, act, |_| String::new()).await;
+        if is_mutation {
+            return self.run_audited(request, action, target, act, |_| String::new()).await;
         }
         check_known(&self.daemon.node, &request)?;
         respond(act(Arc::clone(&self.daemon), request.into_inner()).await)
@@ -133,11 +138,11 @@ impl Admin for AdminService {
         request: Request<InitClusterRequest>,
     ) -> Result<Response<ClusterView>, Status> {
         let name = request.get_ref().name.clone();
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            forming::init(&daemon.node, asked).await?;
+        let act = |daemon: Arc<Daemon>, params| async move {
+            forming::init(&daemon.node, params).await?;
             Ok(view::cluster_view(&daemon.node, 0))
         };
-        self.act(request, "init cluster", name, act, |_| String::new()).await
+        self.run_audited(request, "init cluster", name, act, |_| String::new()).await
     }
 
     async fn get_cluster(
@@ -148,10 +153,10 @@ impl Admin for AdminService {
         let node = &self.daemon.node;
         let GetClusterRequest { events_since, ask } = *request.get_ref();
         let view = match ask {
-            true => rollcall::view(node, events_since).await,
+            true => rollcall::polled_view(node, events_since).await,
             false => view::cluster_view(node, events_since),
         };
-        respond_to_read(Ok(for_eyes_of(node, session(request.extensions()), view)))
+        respond_to_read(Ok(redact_for_caller(node, session(request.extensions()), view)))
     }
 
     type WatchClusterStream = Pin<Box<dyn Stream<Item = Result<ClusterView, Status>> + Send>>;
@@ -161,9 +166,9 @@ impl Admin for AdminService {
         request: Request<WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         check_known(&self.daemon.node, &request)?;
-        let Ok(place) = Arc::clone(&self.watches).try_acquire_owned() else {
-            let many = errors::overloaded("too many open cluster watch streams");
-            return Err(proto::error::status(&errors::of_a_read(many)));
+        let Ok(permit) = Arc::clone(&self.watches).try_acquire_owned() else {
+            let failure = errors::overloaded("too many open cluster watch streams");
+            return Err(proto::error::status(&errors::into_read_failure(failure)));
         };
         let session = session(request.extensions()).cloned();
         let request = request.into_inner();
@@ -175,10 +180,10 @@ impl Admin for AdminService {
         // backlog of stale ones.
         let (views, stream) = mpsc::channel(1);
         let node = Arc::clone(&self.daemon.node);
-        let every = Duration::from_millis(interval.into());
-        self.daemon.node.spawn_here(async move {
-            watch(node, views, every, (request.events_since, session)).await;
-            drop(place);
+        let period = Duration::from_millis(interval.into());
+        self.daemon.node.spawn_on_current(async move {
+            stream_cluster_views(node, views, period, (request.events_since, session)).await;
+            drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
@@ -204,54 +209,57 @@ impl Admin for AdminService {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<Keyspace>, Status> {
         let name = request.get_ref().keyspace.as_ref().map_or(String::new(), |it| it.name.clone());
-        let act = |daemon: Arc<Daemon>, asked: CreateKeyspaceRequest| async move {
-            let asked = asked.keyspace.unwrap_or_default();
-            let created = plans::create_keyspace(&daemon.node, asked).await;
+        let act = |daemon: Arc<Daemon>, params: CreateKeyspaceRequest| async move {
+            let params = params.keyspace.unwrap_or_default();
+            let created = plans::create_keyspace(&daemon.node, params).await;
             created.map(|keyspace| keyspace_to_wire(&keyspace))
         };
-        self.act(request, "create keyspace", name, act, |_| String::new()).await
+        self.run_audited(request, "create keyspace", name, act, |_| String::new()).await
     }
 
     async fn scrub(&self, request: Request<ScrubRequest>) -> Result<Response<ScrubReply>, Status> {
-        let (acts, on) = (request.get_ref().start, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, asked| async move { daemon.scrub.everywhere(asked).await };
-        self.act_if(acts, request, ("scrub", on), act).await
+        let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
+        let act =
+            |daemon: Arc<Daemon>, params| async move { daemon.scrub.handle_request(params).await };
+        self.run_audited_if(is_mutation, request, ("scrub", target), act).await
     }
 
     async fn hints(&self, request: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {
-        let asked = request.get_ref();
-        let acts = !matches!(asked.action(), HintAction::Unspecified | HintAction::List);
-        let what =
-            asked.action().as_str_name().to_ascii_lowercase().replace("hint_action_", "hints ");
-        let on = format!("{} {}", asked.node, asked.target);
-        let act = |daemon: Arc<Daemon>, asked| async move { daemon.hints.everywhere(asked).await };
-        self.act_if(acts, request, (&what, on), act).await
+        let params = request.get_ref();
+        let is_mutation = !matches!(params.action(), HintAction::Unspecified | HintAction::List);
+        let action =
+            params.action().as_str_name().to_ascii_lowercase().replace("hint_action_", "hints ");
+        let target = format!("{} {}", params.node, params.target);
+        let act =
+            |daemon: Arc<Daemon>, params| async move { daemon.hints.handle_request(params).await };
+        self.run_audited_if(is_mutation, request, (&action, target), act).await
     }
 
     async fn gc(&self, request: Request<GcRequest>) -> Result<Response<GcReply>, Status> {
-        let acts = request.get_ref().run;
-        let act = |daemon: Arc<Daemon>, asked| async move { daemon.gc.everywhere(asked).await };
-        self.act_if(acts, request, ("gc", String::new()), act).await
+        let is_mutation = request.get_ref().run;
+        let act =
+            |daemon: Arc<Daemon>, params| async move { daemon.gc.handle_request(params).await };
+        self.run_audited_if(is_mutation, request, ("gc", String::new()), act).await
     }
 
     async fn compact(
         &self,
         request: Request<CompactRequest>,
     ) -> Result<Response<CompactReply>, Status> {
-        let (acts, on) = (request.get_ref().start, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            compact::everywhere(&daemon.node, asked).await
+        let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
+        let act = |daemon: Arc<Daemon>, params| async move {
+            compact::handle_request(&daemon.node, params).await
         };
-        self.act_if(acts, request, ("compact", on), act).await
+        self.run_audited_if(is_mutation, request, ("compact", target), act).await
     }
 
     async fn certs(&self, request: Request<CertsRequest>) -> Result<Response<CertsReply>, Status> {
-        let (acts, on) = (request.get_ref().reload, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            certs::everywhere(&daemon.node, asked).await
+        let (is_mutation, target) = (request.get_ref().reload, request.get_ref().node.clone());
+        let act = |daemon: Arc<Daemon>, params| async move {
+            certs::handle_request(&daemon.node, params).await
         };
-        if !acts {
-            return self.act_if(false, request, ("", on), act).await;
+        if !is_mutation {
+            return self.run_audited_if(false, request, ("", target), act).await;
         }
         let failed = |reply: &CertsReply| {
             let failed = reply.nodes.iter().filter(|view| !view.error.is_empty());
@@ -259,17 +267,17 @@ impl Admin for AdminService {
                 failed.map(|view| format!("failed on {}: {}", view.node, view.error)).collect();
             failed.join("; ")
         };
-        self.act(request, "reload certs", on, act, failed).await
+        self.run_audited(request, "reload certs", target, act, failed).await
     }
 
     async fn events(
         &self,
         request: Request<EventsRequest>,
     ) -> Result<Response<EventsReply>, Status> {
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            events::everywhere(&daemon.node, asked).await
+        let act = |daemon: Arc<Daemon>, params| async move {
+            events::handle_request(&daemon.node, params).await
         };
-        self.act_if(false, request, ("", String::new()), act).await
+        self.run_audited_if(false, request, ("", String::new()), act).await
     }
 
     async fn get_partitions(
@@ -278,52 +286,54 @@ impl Admin for AdminService {
     ) -> Result<Response<PartitionsReply>, Status> {
         check_known(&self.daemon.node, &request)?;
         let (node, repair) = (&self.daemon.node, &self.daemon.planner.repair);
-        respond_to_read(partitions::everywhere((node, repair), request.into_inner()).await)
+        respond_to_read(partitions::handle_request((node, repair), request.into_inner()).await)
     }
 
     async fn repair(
         &self,
         request: Request<RepairRequest>,
     ) -> Result<Response<RepairReply>, Status> {
-        let (acts, on) = (request.get_ref().start, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            daemon.planner.repair.everywhere(asked).await
+        let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
+        let act = |daemon: Arc<Daemon>, params| async move {
+            daemon.planner.repair.handle_request(params).await
         };
-        self.act_if(acts, request, ("repair", on), act).await
+        self.run_audited_if(is_mutation, request, ("repair", target), act).await
     }
 
     async fn make_plan(&self, request: Request<MakePlanRequest>) -> Result<Response<Plan>, Status> {
         check_known(&self.daemon.node, &request)?;
-        respond_to_read(plans::make(&self.daemon.planner, request.into_inner()).await)
+        respond_to_read(plans::create(&self.daemon.planner, request.into_inner()).await)
     }
 
     async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
-        let asked = request.get_ref();
-        let digest = proto::format::hex(&asked.digest);
-        let on = format!("plan {digest} {} by {}", asked.op_id, asked.by);
-        let act =
-            |daemon: Arc<Daemon>, asked| async move { plans::apply(&daemon.planner, asked).await };
-        let made = |op: &Op| format!("{}: {}", op.id, op.lines.join("; "));
-        self.act(request, "apply plan", on, act, made).await
+        let params = request.get_ref();
+        let digest = proto::format::hex(&params.digest);
+        let target = format!("plan {digest} {} by {}", params.op_id, params.by);
+        let act = |daemon: Arc<Daemon>, params| async move {
+            plans::apply(&daemon.planner, params).await
+        };
+        let describe_result = |op: &Op| format!("{}: {}", op.id, op.lines.join("; "));
+        self.run_audited(request, "apply plan", target, act, describe_result).await
     }
 
     async fn ops(&self, request: Request<OpsRequest>) -> Result<Response<OpsReply>, Status> {
-        let asked = request.get_ref();
-        let acts = !matches!(asked.action(), OpsAction::Unspecified | OpsAction::List);
-        let what = asked.action().as_str_name().to_ascii_lowercase().replace("ops_action_", "ops ");
-        let on = asked.op.clone();
-        let act = |daemon: Arc<Daemon>, asked| async move {
-            ops::handle(&daemon.planner.moves, asked).await
+        let params = request.get_ref();
+        let is_mutation = !matches!(params.action(), OpsAction::Unspecified | OpsAction::List);
+        let action =
+            params.action().as_str_name().to_ascii_lowercase().replace("ops_action_", "ops ");
+        let target = params.op.clone();
+        let act = |daemon: Arc<Daemon>, params| async move {
+            ops::handle(&daemon.planner.moves, params).await
         };
-        self.act_if(acts, request, (&what, on), act).await
+        self.run_audited_if(is_mutation, request, (&action, target), act).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainReply>, Status> {
-        let what = if request.get_ref().on { "drain" } else { "undrain" };
-        let on = request.get_ref().node.clone();
+        let action = if request.get_ref().on { "drain" } else { "undrain" };
+        let target = request.get_ref().node.clone();
         let act =
-            |daemon: Arc<Daemon>, asked| async move { drain::drain(&daemon.node, asked).await };
-        self.act(request, what, on, act, |_| String::new()).await
+            |daemon: Arc<Daemon>, params| async move { drain::drain(&daemon.node, params).await };
+        self.run_audited(request, action, target, act, |_| String::new()).await
     }
 
     async fn get_safety(
@@ -331,27 +341,36 @@ impl Admin for AdminService {
         request: Request<GetSafetyRequest>,
     ) -> Result<Response<SafetyReply>, Status> {
         check_known(&self.daemon.node, &request)?;
-        respond_to_read(safety::everything(&self.daemon.node, &request.into_inner()))
+        respond_to_read(safety::report(&self.daemon.node, &request.into_inner()))
     }
 
     async fn read_copy(
         &self,
         request: Request<ReadCopyRequest>,
     ) -> Result<Response<ReadCopyReply>, Status> {
-        check(&self.daemon.node, &request, Right::Read, &request.get_ref().keyspace)?;
+        check_keyspace_right(
+            &self.daemon.node,
+            &request,
+            Right::Read,
+            &request.get_ref().keyspace,
+        )?;
         let admitted = self
             .daemon
             .node
-            .intake
+            .admission
             .admit()
-            .map_err(|refused| proto::error::status(&errors::of_a_read(refused)))?;
+            .map_err(|refused| proto::error::status(&errors::into_read_failure(refused)))?;
         let until = deadline(admitted.since, timeout_ms(request.extensions(), 0));
-        respond_to_read(copy_on(&self.daemon.node, request.into_inner(), until).await)
+        respond_to_read(read_copy_from_node(&self.daemon.node, request.into_inner(), until).await)
     }
 }
 
 /// Removes hot keys from the view if the caller may not read their keyspace.
-fn for_eyes_of(node: &Node, session: Option<&Arc<Session>>, mut view: ClusterView) -> ClusterView {
+fn redact_for_caller(
+    node: &Node,
+    session: Option<&Arc<Session>>,
+    mut view: ClusterView,
+) -> ClusterView {
     let (access, name) = (node.security.access.load(), session.and_then(|session| session.name()));
     let stats = view.nodes.iter_mut().filter_map(|node| node.stats.as_mut());
     for hot in stats.filter_map(|stats| stats.hot.as_mut()) {
@@ -360,13 +379,13 @@ fn for_eyes_of(node: &Node, session: Option<&Arc<Session>>, mut view: ClusterVie
     view
 }
 
-async fn watch(
+async fn stream_cluster_views(
     node: Arc<Node>,
     views: mpsc::Sender<Result<ClusterView, Status>>,
-    every: Duration,
+    period: Duration,
     (mut seen, session): (u64, Option<Arc<Session>>),
 ) {
-    let mut tick = tokio::time::interval(every);
+    let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -374,11 +393,11 @@ async fn watch(
             () = views.closed() => return, // the client disconnected; release its permit promptly
         }
         // The client's access may have been revoked since the stream was opened.
-        if let Err(refused) = check_known_to(&node, session.as_deref()) {
+        if let Err(refused) = check_session_known(&node, session.as_deref()) {
             let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
-        let view = for_eyes_of(&node, session.as_ref(), view::cluster_view(&node, seen));
+        let view = redact_for_caller(&node, session.as_ref(), view::cluster_view(&node, seen));
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {
             return; // the client disconnected
@@ -389,14 +408,14 @@ async fn watch(
 fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
-    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
+    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
     let layout = &cluster.layout;
     let partition = layout.partition_of(key.token());
     let (first, last) = Token::range(partition, layout.partition_bits());
-    let order = preference(layout, keyspace.n, key.token());
-    let homes = order.homes.iter().map(|uid| (uid, false));
+    let order = preference_list(layout, keyspace.n, key.token());
+    let primaries = order.primaries.iter().map(|uid| (uid, false));
     let fallbacks = order.fallbacks.iter().map(|uid| (uid, true));
-    let located = homes.chain(fallbacks).filter_map(|(uid, fallback)| {
+    let located = primaries.chain(fallbacks).filter_map(|(uid, fallback)| {
         let member = layout.member(*uid)?;
         Some(LocatedNode {
             node: member.name.clone(),
@@ -417,24 +436,24 @@ fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
     })
 }
 
-async fn copy_on(
+async fn read_copy_from_node(
     node: &Arc<Node>,
     request: ReadCopyRequest,
     until: Instant,
 ) -> Result<ReadCopyReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
-    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
-    let on = match request.node.as_str() {
+    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
+    let target = match request.node.as_str() {
         "" => node.uid,
         name => cluster.layout.member_named(name).ok_or_else(|| errors::node_unknown(name))?.uid,
     };
-    let name = cluster.name_of(on);
-    let lane = (Lane::Requests, on);
+    let name = cluster.name_of(target);
+    let lane = (Lane::Requests, target);
     let copy = read_copy(node, &cluster, lane, &key, None, until).await;
     let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.text()))?;
     let records = copy.object.siblings().values().cloned().collect();
-    let values = value::show(&key, records, until).await?;
+    let values = value::decode_all(&key, records, until).await?;
     Ok(copy_reply(name, &copy.object, values))
 }
 

@@ -8,52 +8,52 @@ use std::sync::Arc;
 use tonic::{Extensions, Request, Status};
 
 /// Returns the client session stored in a request's extensions.
-pub(super) fn session(from: &Extensions) -> Option<&Arc<Session>> {
-    from.get::<Arc<Session>>()
+pub(super) fn session(extensions: &Extensions) -> Option<&Arc<Session>> {
+    extensions.get::<Arc<Session>>()
 }
 
-fn name<T>(request: &Request<T>) -> Option<&str> {
+fn client_name<T>(request: &Request<T>) -> Option<&str> {
     session(request.extensions()).and_then(|session| session.name())
 }
 
-fn refused(failure: Failure) -> Status {
+fn to_status(failure: Failure) -> Status {
     proto::error::status(&failure)
 }
 
 /// Checks that the client has `right` on `keyspace`.
-pub(super) fn check<T>(
+pub(super) fn check_keyspace_right<T>(
     node: &Node,
     request: &Request<T>,
     right: Right,
     keyspace: &str,
 ) -> Result<(), Status> {
-    node.security.access.load().check(name(request), right, keyspace).map_err(refused)
+    node.security.access.load().check(client_name(request), right, keyspace).map_err(to_status)
 }
 
 /// Checks that the client of an HTTP request has `right` on `keyspace`.
 pub(super) fn check_http(
     node: &Node,
-    from: &Extensions,
+    extensions: &Extensions,
     right: Right,
     keyspace: &str,
 ) -> Result<(), Failure> {
-    let name = session(from).and_then(|session| session.name());
+    let name = session(extensions).and_then(|session| session.name());
     node.security.access.load().check(name, right, keyspace)
 }
 
 /// Checks that the client has admin rights, which are required to modify the cluster.
 pub(super) fn check_admin<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
-    node.security.access.load().check_admin(name(request)).map_err(refused)
+    node.security.access.load().check_admin(client_name(request)).map_err(to_status)
 }
 
 /// Checks that the client is known to the access list, which is required to view cluster status.
 pub(super) fn check_known<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
-    check_known_to(node, session(request.extensions()).map(|session| &**session))
+    check_session_known(node, session(request.extensions()).map(|session| &**session))
 }
 
 /// Checks that the session's client is known to the access list. Long-lived streams repeat this
 /// check while they are open.
-pub(super) fn check_known_to(node: &Node, session: Option<&Session>) -> Result<(), Status> {
+pub(super) fn check_session_known(node: &Node, session: Option<&Session>) -> Result<(), Status> {
     let name = session.and_then(Session::name);
-    node.security.access.load().check_known(name).map_err(refused)
+    node.security.access.load().check_status_access(name).map_err(to_status)
 }

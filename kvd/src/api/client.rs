@@ -13,11 +13,11 @@ use kvd_coordinator::{get, put};
 use kvd_maintenance::admin::hot;
 use kvd_net::access::Right;
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::admission::Admitted;
-use kvd_net::listener::memory::Lease;
+use kvd_net::listener::admission::AdmissionPermit;
+use kvd_net::listener::memory::MemoryLease;
 use kvd_net::listener::timeout::timeout_ms;
 use kvd_net::listener::{failures, trace};
-use kvd_net::stats::requests::Kind;
+use kvd_net::stats::requests::RequestKind;
 use kvd_runtime::{clock, panics};
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
@@ -35,77 +35,80 @@ use tonic::Extensions;
 /// Reads all live values of a key.
 pub(super) async fn read(
     daemon: &Daemon,
-    from: &Extensions,
+    extensions: &Extensions,
     mut request: GetRequest,
 ) -> Result<GetReply, Failure> {
-    let counted = Counted::of(&daemon.node, Kind::Get, &request.keyspace);
-    let place = counted.admit(from, &request.key).await?;
-    request.timeout_ms = timeout_ms(from, request.timeout_ms);
-    counted.ended(get::get(&daemon.node, request, place.admitted.since).await)
+    let tracker = RequestTracker::new(&daemon.node, RequestKind::Get, &request.keyspace);
+    let permits = tracker.admit(extensions, &request.key).await?;
+    request.timeout_ms = timeout_ms(extensions, request.timeout_ms);
+    tracker.record_outcome(get::get(&daemon.node, request, permits.admitted.since).await)
 }
 
 /// Stores a value.
 pub(super) fn store(
     daemon: &Daemon,
-    from: Extensions,
+    extensions: Extensions,
     mut request: PutRequest,
 ) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    see_through(async move {
-        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
-        let place = counted.admit(&from, &request.key).await?;
-        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
-        counted.ended(put::put(&node, request, place.admitted.since).await)
+    run_to_completion(async move {
+        let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
+        let permits = tracker.admit(&extensions, &request.key).await?;
+        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        tracker.record_outcome(put::put(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Increments a counter.
 pub(super) fn add(
     daemon: &Daemon,
-    from: Extensions,
+    extensions: Extensions,
     mut request: AddRequest,
 ) -> impl Future<Output = Result<AddReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    see_through(async move {
-        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
-        let place = counted.admit(&from, &request.key).await?;
-        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
-        counted.ended(put::add(&node, request, place.admitted.since).await)
+    run_to_completion(async move {
+        let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
+        let permits = tracker.admit(&extensions, &request.key).await?;
+        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        tracker.record_outcome(put::add(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Changes the TTL of a value.
 pub(super) fn touch(
     daemon: &Daemon,
-    from: Extensions,
+    extensions: Extensions,
     mut request: TouchRequest,
 ) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    see_through(async move {
-        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
-        let place = counted.admit(&from, &request.key).await?;
-        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
-        counted.ended(put::touch(&node, request, place.admitted.since).await)
+    run_to_completion(async move {
+        let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
+        let permits = tracker.admit(&extensions, &request.key).await?;
+        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        tracker.record_outcome(put::touch(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Reads all live values of a batch of keys.
 pub(super) async fn read_many(
     daemon: &Daemon,
-    from: &Extensions,
+    extensions: &Extensions,
     request: GetManyRequest,
 ) -> Result<GetManyReply, Failure> {
     let (node, keyspace) = (&daemon.node, request.keyspace.clone());
     let began = clock::now();
     let outcome = async {
-        let place = admit(node, from, Right::Read, &keyspace).await?;
-        request.keys.iter().for_each(|key| note(node, &keyspace, key));
-        let timeout_ms = timeout_ms(from, request.timeout_ms);
-        Box::pin(daemon.batches.get(GetManyRequest { timeout_ms, ..request }, place.admitted.since))
-            .await
+        let permits = admit(node, extensions, Right::Read, &keyspace).await?;
+        request.keys.iter().for_each(|key| record_key_access(node, &keyspace, key));
+        let timeout_ms = timeout_ms(extensions, request.timeout_ms);
+        Box::pin(
+            daemon.batches.get(GetManyRequest { timeout_ms, ..request }, permits.admitted.since),
+        )
+        .await
     };
-    let outcome = outcome.await.map_err(errors::of_a_read);
-    let count = |error| node.stats.requests.add(&keyspace, Kind::Get, error, began.elapsed());
+    let outcome = outcome.await.map_err(errors::into_read_failure);
+    let count =
+        |error| node.stats.requests.add(&keyspace, RequestKind::Get, error, began.elapsed());
     match &outcome {
         Err(failure) => count(Some(failure.code())),
         Ok(reply) => reply.outcomes.iter().for_each(|outcome| match &outcome.outcome {
@@ -119,26 +122,26 @@ pub(super) async fn read_many(
 /// Stores a batch of values.
 pub(super) async fn store_many(
     daemon: &Daemon,
-    from: Extensions,
+    extensions: Extensions,
     request: PutManyRequest,
 ) -> Result<PutManyReply, Failure> {
     let (node, batches) = (Arc::clone(&daemon.node), Arc::clone(&daemon.batches));
-    see_through(async move {
+    run_to_completion(async move {
         let began = clock::now();
         let keyspaces: Vec<String> = request.puts.iter().map(|put| put.keyspace.clone()).collect();
-        let place =
-            admit(&node, &from, Right::Write, keyspaces.first().map_or("", |it| it)).await?;
+        let permits =
+            admit(&node, &extensions, Right::Write, keyspaces.first().map_or("", |it| it)).await?;
         for (number, keyspace) in keyspaces.iter().enumerate().skip(1) {
             if *keyspace != keyspaces[number - 1] {
-                may(&node, &from, Right::Write, keyspace)?;
+                check_right(&node, &extensions, Right::Write, keyspace)?;
             }
         }
-        request.puts.iter().for_each(|put| note(&node, &put.keyspace, &put.key));
-        let timeout_ms = timeout_ms(&from, request.timeout_ms);
-        let ended = batches.put(request.puts, timeout_ms, place.admitted.since).await?;
+        request.puts.iter().for_each(|put| record_key_access(&node, &put.keyspace, &put.key));
+        let timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        let ended = batches.put(request.puts, timeout_ms, permits.admitted.since).await?;
         let outcomes = ended.into_iter().zip(keyspaces).map(|(outcome, keyspace)| {
             let error = outcome.as_ref().err().map(|failure| failure.code());
-            node.stats.requests.add(&keyspace, Kind::Put, error, began.elapsed());
+            node.stats.requests.add(&keyspace, RequestKind::Put, error, began.elapsed());
             let outcome = match outcome {
                 Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
                     quorum: None,
@@ -158,78 +161,87 @@ pub(super) async fn store_many(
 /// Deletes a key by writing a tombstone.
 pub(super) fn remove(
     daemon: &Daemon,
-    from: Extensions,
+    extensions: Extensions,
     mut request: DeleteRequest,
 ) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    see_through(async move {
-        let counted = Counted::of(&node, Kind::Delete, &request.keyspace);
-        let place = counted.admit(&from, &request.key).await?;
-        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
-        counted.ended(put::delete(&node, request, place.admitted.since).await)
+    run_to_completion(async move {
+        let tracker = RequestTracker::new(&node, RequestKind::Delete, &request.keyspace);
+        let permits = tracker.admit(&extensions, &request.key).await?;
+        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        tracker.record_outcome(put::delete(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Returns one page of a keyspace scan.
 pub(super) async fn list(
     daemon: &Daemon,
-    from: &Extensions,
+    extensions: &Extensions,
     mut request: ScanRequest,
 ) -> Result<ScanReply, Failure> {
-    let counted = Counted::of(&daemon.node, Kind::Scan, &request.keyspace);
-    let place = counted.admit(from, &request.prefix).await?;
-    request.timeout_ms = timeout_ms(from, request.timeout_ms);
-    counted.ended(daemon.scans.scan(request, place.admitted.since).await)
+    let tracker = RequestTracker::new(&daemon.node, RequestKind::Scan, &request.keyspace);
+    let permits = tracker.admit(extensions, &request.prefix).await?;
+    request.timeout_ms = timeout_ms(extensions, request.timeout_ms);
+    tracker.record_outcome(daemon.scans.scan(request, permits.admitted.since).await)
 }
 
 /// Records an access to a key or key prefix for hot-key tracking.
-fn note(node: &Node, keyspace: &str, key: &Bytes) {
+fn record_key_access(node: &Node, keyspace: &str, key: &Bytes) {
     panics::inject("coordinator", key);
-    hot::note(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
+    hot::record_access(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
 /// Records the outcome and latency of one non-batch request in the request statistics.
-struct Counted<'a> {
+struct RequestTracker<'a> {
     node: &'a Node,
-    kind: Kind,
+    kind: RequestKind,
     keyspace: String,
-    began: Instant,
+    started_at: Instant,
 }
 
-impl<'a> Counted<'a> {
-    fn of(node: &'a Node, kind: Kind, keyspace: &str) -> Self {
-        Self { node, kind, keyspace: keyspace.to_owned(), began: clock::now() }
+impl<'a> RequestTracker<'a> {
+    fn new(node: &'a Node, kind: RequestKind, keyspace: &str) -> Self {
+        Self { node, kind, keyspace: keyspace.to_owned(), started_at: clock::now() }
     }
 
     /// Admits the request. If the request is rejected, records the rejection as its outcome.
-    async fn admit(&self, from: &Extensions, key: &Bytes) -> Result<Place<'a>, Failure> {
+    async fn admit(
+        &self,
+        extensions: &Extensions,
+        key: &Bytes,
+    ) -> Result<RequestPermits<'a>, Failure> {
         let right = match self.kind {
-            Kind::Get | Kind::Scan => Right::Read,
-            Kind::Put | Kind::Delete => Right::Write,
+            RequestKind::Get | RequestKind::Scan => Right::Read,
+            RequestKind::Put | RequestKind::Delete => Right::Write,
         };
-        let place = admit(self.node, from, right, &self.keyspace).await;
-        let place = place.or_else(|refused| self.ended(Err(refused)))?;
-        note(self.node, &self.keyspace, key);
-        Ok(place)
+        let permits = admit(self.node, extensions, right, &self.keyspace).await;
+        let permits = permits.or_else(|refused| self.record_outcome(Err(refused)))?;
+        record_key_access(self.node, &self.keyspace, key);
+        Ok(permits)
     }
 
-    fn ended<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+    fn record_outcome<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         let error = outcome.as_ref().err().map(|failure| failure.code());
-        self.node.stats.requests.add(&self.keyspace, self.kind, error, self.began.elapsed());
+        self.node.stats.requests.add(&self.keyspace, self.kind, error, self.started_at.elapsed());
         outcome
     }
 }
 
 /// The permits and memory lease that a request holds while it is in flight.
-struct Place<'a> {
-    admitted: Admitted<'a>,
-    _turn: Option<OwnedSemaphorePermit>,
-    _memory: Option<Arc<Lease>>,
+struct RequestPermits<'a> {
+    admitted: AdmissionPermit<'a>,
+    _connection_permit: Option<OwnedSemaphorePermit>,
+    _memory: Option<Arc<MemoryLease>>,
 }
 
 /// Checks that the client has `right` on `keyspace`.
-fn may(node: &Node, from: &Extensions, right: Right, keyspace: &str) -> Result<(), Failure> {
-    let name = session(from).and_then(|session| session.name());
+fn check_right(
+    node: &Node,
+    extensions: &Extensions,
+    right: Right,
+    keyspace: &str,
+) -> Result<(), Failure> {
+    let name = session(extensions).and_then(|session| session.name());
     node.security.access.load().check(name, right, keyspace)
 }
 
@@ -237,42 +249,42 @@ fn may(node: &Node, from: &Extensions, right: Right, keyspace: &str) -> Result<(
 /// briefly behind earlier requests on the same connection.
 async fn admit<'a>(
     node: &'a Node,
-    from: &Extensions,
+    extensions: &Extensions,
     right: Right,
     keyspace: &str,
-) -> Result<Place<'a>, Failure> {
-    may(node, from, right, keyspace)?;
-    let admitted = node.intake.admit().map_err(|failure| {
+) -> Result<RequestPermits<'a>, Failure> {
+    check_right(node, extensions, right, keyspace)?;
+    let admitted = node.admission.admit().map_err(|failure| {
         node.stats.count_failure(&failure);
-        if right == Right::Read { errors::of_a_read(failure) } else { failure }
+        if right == Right::Read { errors::into_read_failure(failure) } else { failure }
     })?;
-    let turn = match session(from) {
-        Some(session) => session.turn().await,
+    let turn = match session(extensions) {
+        Some(session) => session.acquire_permit().await,
         None => None,
     };
-    let memory = from.get::<Arc<Lease>>().cloned();
+    let memory = extensions.get::<Arc<MemoryLease>>().cloned();
     if let (Some(memory), Right::Write) = (&memory, right) {
         memory.begin_write();
     }
-    Ok(Place { admitted, _turn: turn, _memory: memory })
+    Ok(RequestPermits { admitted, _connection_permit: turn, _memory: memory })
 }
 
 /// A write future that continues in a background task if it is dropped before completion.
 ///
 /// The transport drops a request when the client cancels it, but a write that has started must
 /// reach every replica or be stored as a hint for those that missed it.
-struct SeenThrough<T: 'static>(Option<BoxFuture<'static, T>>);
+struct UncancellableWrite<T: 'static>(Option<BoxFuture<'static, T>>);
 
 /// Wraps `write` so that it runs to completion even if the caller drops the returned future.
-fn see_through<T: 'static>(
+fn run_to_completion<T: 'static>(
     write: impl Future<Output = Result<T, Failure>> + Send + 'static,
-) -> SeenThrough<Result<T, Failure>> {
+) -> UncancellableWrite<Result<T, Failure>> {
     // Contained here rather than only by the listener: the write may outlive its request, and must never
     // be resumed in the background after it has panicked.
-    SeenThrough(Some(Box::pin(failures::contain(write))))
+    UncancellableWrite(Some(Box::pin(failures::catch_panic(write))))
 }
 
-impl<T: 'static> Future for SeenThrough<T> {
+impl<T: 'static> Future for UncancellableWrite<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -283,7 +295,7 @@ impl<T: 'static> Future for SeenThrough<T> {
     }
 }
 
-impl<T: 'static> Drop for SeenThrough<T> {
+impl<T: 'static> Drop for UncancellableWrite<T> {
     fn drop(&mut self) {
         // If there is no runtime, the node has already shut down.
         if let (Some(write), Ok(runtime)) = (self.0.take(), Handle::try_current()) {

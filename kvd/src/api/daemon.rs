@@ -1,14 +1,14 @@
 //! The node components that API handlers use.
 
-use kvd_cluster::membership::detector::Detector;
+use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::node::Node;
-use kvd_coordinator::batch::Batches;
-use kvd_coordinator::scan::Scans;
+use kvd_coordinator::batch::BatchExecutor;
+use kvd_coordinator::scan::ScanExecutor;
 use kvd_maintenance::change::Planner;
-use kvd_maintenance::repair::gc::Gc;
-use kvd_maintenance::repair::hints::Hints;
-use kvd_maintenance::repair::merkle_tree::Tree;
-use kvd_maintenance::repair::scrub::Scrub;
+use kvd_maintenance::repair::gc::TombstoneCollector;
+use kvd_maintenance::repair::hints::HintedHandoff;
+use kvd_maintenance::repair::merkle_tree::MerkleTree;
+use kvd_maintenance::repair::scrub::Scrubber;
 use std::sync::Arc;
 
 /// A running node and its subsystems.
@@ -16,19 +16,19 @@ pub struct Daemon {
     /// The shared node state.
     pub node: Arc<Node>,
     /// The gossip-based failure detector.
-    pub detector: Arc<Detector>,
+    pub detector: Arc<FailureDetector>,
     /// The scan coordinator.
-    pub scans: Arc<Scans>,
+    pub scans: Arc<ScanExecutor>,
     /// The batch request coordinator.
-    pub batches: Arc<Batches>,
+    pub batches: Arc<BatchExecutor>,
     /// The Merkle tree that peers query during anti-entropy.
-    pub tree: Arc<Tree>,
+    pub tree: Arc<MerkleTree>,
     /// The hinted handoff service.
-    pub hints: Arc<Hints>,
+    pub hints: Arc<HintedHandoff>,
     /// The scrubber, which verifies stored records.
-    pub scrub: Arc<Scrub>,
+    pub scrub: Arc<Scrubber>,
     /// The tombstone collector.
-    pub gc: Arc<Gc>,
+    pub gc: Arc<TombstoneCollector>,
     /// The planner for cluster changes, which also holds the rebalancing and repair services.
     pub planner: Planner,
 }

@@ -1,6 +1,6 @@
 //! The key-value gRPC service, which applications call.
 
-pub(super) mod followed;
+pub(super) mod traced;
 
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
@@ -21,51 +21,51 @@ pub struct KvService {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond_to_read(followed::read(&self.daemon, &from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond_to_read(traced::read(&self.daemon, &extensions, request).await)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond(followed::store(&self.daemon, from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::store(&self.daemon, extensions, request).await)
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond(followed::remove(&self.daemon, from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::remove(&self.daemon, extensions, request).await)
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond(followed::add(&self.daemon, from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::add(&self.daemon, extensions, request).await)
     }
 
     async fn touch(&self, request: Request<TouchRequest>) -> Result<Response<WriteReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond(followed::touch(&self.daemon, from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::touch(&self.daemon, extensions, request).await)
     }
 
     async fn get_many(
         &self,
         request: Request<GetManyRequest>,
     ) -> Result<Response<GetManyReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond_to_read(followed::read_many(&self.daemon, &from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond_to_read(traced::read_many(&self.daemon, &extensions, request).await)
     }
 
     async fn put_many(
         &self,
         request: Request<PutManyRequest>,
     ) -> Result<Response<PutManyReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond(followed::store_many(&self.daemon, from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::store_many(&self.daemon, extensions, request).await)
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanReply>, Status> {
-        let (_, from, request) = request.into_parts();
-        respond_to_read(followed::list(&self.daemon, &from, request).await)
+        let (_, extensions, request) = request.into_parts();
+        respond_to_read(traced::list(&self.daemon, &extensions, request).await)
     }
 }

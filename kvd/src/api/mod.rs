@@ -12,6 +12,6 @@ mod reply;
 
 pub use admin::AdminService;
 pub use daemon::Daemon;
-pub use http::{HttpLayer, Serves};
+pub use http::{EndpointSet, HttpLayer};
 pub use kv::KvService;
 pub use replica::ReplicaService;

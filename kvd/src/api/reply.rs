@@ -1,7 +1,7 @@
 //! Converts handler results to gRPC responses and statuses.
 
 use kvd_net::errors::Failure;
-use kvd_net::listener::memory::AnswerBytes;
+use kvd_net::listener::memory::ResponseBytes;
 use prost::Message;
 use tonic::{Response, Status};
 
@@ -16,7 +16,7 @@ pub(super) fn respond_to_read<T: Message>(
     outcome: Result<T, Failure>,
 ) -> Result<Response<T>, Status> {
     let mut response = respond(outcome)?;
-    let bytes = AnswerBytes(response.get_ref().encoded_len());
+    let bytes = ResponseBytes(response.get_ref().encoded_len());
     response.extensions_mut().insert(bytes);
     Ok(response)
 }

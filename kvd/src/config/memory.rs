@@ -1,20 +1,20 @@
 //! Default memory budgets for a node whose memory is limited, for example by a container.
 
-use super::{Config, File};
+use super::{Config, ConfigFile};
 
 const MIB: u64 = 1 << 20;
 
 /// Memory that a node uses in addition to its configured budgets.
 const BASE_BYTES: u64 = 64 * MIB;
 
-impl File {
+impl ConfigFile {
     /// Fills in unset memory budgets with reduced defaults if the memory limit is too low for the
     /// normal defaults.
-    pub(super) fn within(self, limit_bytes: Option<u64>) -> Self {
+    pub(super) fn with_memory_limit(self, limit_bytes: Option<u64>) -> Self {
         let Some(limit_bytes) = limit_bytes else { return self };
-        let share = |part: u64, least: u64, usual: u64| {
-            let mib = (limit_bytes / part / MIB).max(least);
-            u32::try_from(mib).ok().filter(|_| mib < usual)
+        let share = |divisor: u64, min_mib: u64, default_mib: u64| {
+            let mib = (limit_bytes / divisor / MIB).max(min_mib);
+            u32::try_from(mib).ok().filter(|_| mib < default_mib)
         };
         Self {
             cache_mib: self.cache_mib.or(share(4, 16, 256)),
@@ -37,9 +37,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_fits_unless_it_is_told_to_take_more() {
+    fn default_budgets_fit_memory_limit_and_explicit_ones_are_kept() {
         for limit in [256, 512, 1024, 4096] {
-            let file = File::default().within(Some(limit * MIB));
+            let file = ConfigFile::default().with_memory_limit(Some(limit * MIB));
             let flags = crate::config::Flags {
                 cache_mib: file.cache_mib,
                 client_mib: file.client_mib,
@@ -49,8 +49,9 @@ mod tests {
             let config = Config::resolve(flags).unwrap();
             assert!(config.memory_bytes() <= limit * MIB, "{limit}: {}", config.memory_bytes());
         }
-        let told = File { cache_mib: Some(900), ..File::default() }.within(Some(512 * MIB));
-        assert_eq!(told.cache_mib, Some(900));
-        assert_eq!(File::default().within(Some(1 << 40)).cache_mib, None);
+        let explicit = ConfigFile { cache_mib: Some(900), ..ConfigFile::default() }
+            .with_memory_limit(Some(512 * MIB));
+        assert_eq!(explicit.cache_mib, Some(900));
+        assert_eq!(ConfigFile::default().with_memory_limit(Some(1 << 40)).cache_mib, None);
     }
 }

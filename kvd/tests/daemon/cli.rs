@@ -25,7 +25,7 @@ fn kvd(args: &[&str]) -> Command {
     command
 }
 
-fn fails(args: &[&str], code: i32, expected: &[&str]) {
+fn assert_fails(args: &[&str], code: i32, expected: &[&str]) {
     let Output { status, stdout, stderr } = kvd(args).output().expect("kvd starts");
     let stderr = String::from_utf8_lossy(&stderr);
     assert_eq!(status.code(), Some(code), "{args:?}: {stderr}");
@@ -37,12 +37,14 @@ fn fails(args: &[&str], code: i32, expected: &[&str]) {
 }
 
 #[test]
-fn a_configuration_is_looked_at_without_starting_a_node() {
+fn config_check_and_show_work_without_starting_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "cache_mib = 7\n").unwrap();
-    let of = |what: &str| ["config", what, "--config", file.to_str().unwrap()].map(str::to_owned);
-    let run = |what: &str| kvd(&[]).args(of(what)).env("KVD_GC_AFTER", "1d").output().unwrap();
+    let args_for =
+        |what: &str| ["config", what, "--config", file.to_str().unwrap()].map(str::to_owned);
+    let run =
+        |what: &str| kvd(&[]).args(args_for(what)).env("KVD_GC_AFTER", "1d").output().unwrap();
     assert!(run("check").status.success());
     let shown = String::from_utf8(run("show").stdout).unwrap();
     let has = |key: &str, origin: &str| {
@@ -52,12 +54,20 @@ fn a_configuration_is_looked_at_without_starting_a_node() {
     assert!(has("gc_after = \"1d\" ", "KVD_GC_AFTER"), "{shown}");
     assert!(has("listen = \"127.0.0.1:7400\" ", "default"), "{shown}");
     fs::write(&file, "cache_mib = 0\n").unwrap();
-    fails(&["config", "check", "--config", file.to_str().unwrap()], 2, &["line 1", "cache_mib"]);
-    fails(&["config", "check", "--tls-ca", "a", "--tls-cert", "b", "--tls-key", "c"], 1, &["c"]);
+    assert_fails(
+        &["config", "check", "--config", file.to_str().unwrap()],
+        2,
+        &["line 1", "cache_mib"],
+    );
+    assert_fails(
+        &["config", "check", "--tls-ca", "a", "--tls-cert", "b", "--tls-key", "c"],
+        1,
+        &["c"],
+    );
 }
 
 #[test]
-fn systemd_is_told_when_a_node_is_ready_and_when_it_stops() {
+fn systemd_is_notified_on_ready_and_on_stopping() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     expect_notifications(&UnixDatagram::bind(&path).unwrap(), path.as_os_str());
@@ -80,15 +90,15 @@ fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
     let data = dir.path().join("data");
     let mut node = kvd(&["--listen", &address, "--data-dir", data.to_str().unwrap()]);
     let mut node = node.env("NOTIFY_SOCKET", name).stderr(Stdio::null()).spawn().unwrap();
-    let told = || {
-        let mut told = [0; 64];
-        let length = systemd.recv(&mut told).unwrap();
-        String::from_utf8_lossy(&told[..length]).into_owned()
+    let notification = || {
+        let mut notification = [0; 64];
+        let length = systemd.recv(&mut notification).unwrap();
+        String::from_utf8_lossy(&notification[..length]).into_owned()
     };
-    assert_eq!(told(), "READY=1\n");
+    assert_eq!(notification(), "READY=1\n");
     assert!(std::net::TcpStream::connect(&address).is_ok());
     kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
-    assert_eq!(told(), "STOPPING=1\n");
+    assert_eq!(notification(), "STOPPING=1\n");
     assert!(node.wait().unwrap().success());
 }
 
@@ -104,30 +114,34 @@ fn free_port() -> (TcpSocket, String) {
 
 #[test]
 fn a_bad_flag_is_a_usage_error() {
-    fails(&["--bogus"], 2, &["--bogus"]);
-    fails(&["--listen", "nowhere"], 2, &["nowhere", "IP:PORT"]);
-    fails(&["--cache-mib", "0"], 2, &["--cache-mib"]);
-    fails(&["dev", "--nodes", "0"], 2, &["--nodes"]);
-    fails(&["--log", "kvd=loudly"], 2, &["log filter"]);
+    assert_fails(&["--bogus"], 2, &["--bogus"]);
+    assert_fails(&["--listen", "nowhere"], 2, &["nowhere", "IP:PORT"]);
+    assert_fails(&["--cache-mib", "0"], 2, &["--cache-mib"]);
+    assert_fails(&["dev", "--nodes", "0"], 2, &["--nodes"]);
+    assert_fails(&["--log", "kvd=loudly"], 2, &["log filter"]);
 }
 
 #[test]
-fn a_bad_config_names_file_line_and_key() {
+fn invalid_config_error_names_file_line_and_key() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "data_dir = \"x\"\nlissten = \"127.0.0.1:1\"\n").unwrap();
-    fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
-    fails(&["--config", "/nowhere/kvd.toml"], 2, &["/nowhere/kvd.toml", "cannot read configuration file"]);
+    assert_fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
+    assert_fails(
+        &["--config", "/nowhere/kvd.toml"],
+        2,
+        &["/nowhere/kvd.toml", "cannot read configuration file"],
+    );
 }
 
 #[test]
-fn a_taken_port_is_named_and_nothing_is_made() {
+fn port_in_use_is_reported_and_no_data_directory_is_created() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let data = dir.path().join("data");
     let args = ["--listen", &address, "--data-dir", data.to_str().unwrap()];
-    fails(&args, 1, &["cannot listen on", &address, "--listen"]);
+    assert_fails(&args, 1, &["cannot listen on", &address, "--listen"]);
     assert!(!data.exists());
 }
 
@@ -137,7 +151,7 @@ fn a_foreign_data_directory_is_refused() {
     fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
     let (_held, address) = free_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
+    assert_fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
     assert_eq!(fs::read_to_string(dir.path().join("photo.jpg")).unwrap(), "holiday");
 }
 
@@ -148,7 +162,7 @@ fn a_locked_data_directory_is_refused() {
     lock.lock().unwrap();
     let (_held, address) = free_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    fails(&args, 1, &["is locked", "another kvd"]);
+    assert_fails(&args, 1, &["is locked", "another kvd"]);
 }
 
 #[test]
@@ -161,11 +175,11 @@ fn a_directory_that_lost_its_database_is_refused() {
     fs::write(dir.path().join("store/shard-1.redb"), "").unwrap();
     let (_held, address) = free_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    fails(&args, 1, &["store/shard-0.redb is missing"]);
+    assert_fails(&args, 1, &["store/shard-0.redb is missing"]);
 }
 
 #[test]
-fn variables_that_are_set_to_nothing_count_as_absent() {
+fn empty_environment_variables_are_treated_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
     let command = Cli::command();
@@ -174,21 +188,24 @@ fn variables_that_are_set_to_nothing_count_as_absent() {
     let (_held, address) = free_port();
     let mut kvd = kvd(&["--listen", &address, "--data-dir", dir.path().to_str().unwrap()]);
     let refused = kvd.envs(variables.into_iter().map(|name| (name, ""))).output().unwrap();
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("is not a kvd data directory"), "startup must reach the data directory check: {said}");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        stderr.contains("is not a kvd data directory"),
+        "startup must reach the data directory check: {stderr}"
+    );
 }
 
 // === Unwritable logs ===
 
 /// A running `kvd` process whose log destination the test chooses.
-struct Running {
+struct RunningDaemon {
     child: Child,
     address: String,
     runtime: tokio::runtime::Runtime,
     _held: (TcpSocket, TempDir),
 }
 
-impl Running {
+impl RunningDaemon {
     fn start(log: impl Into<Stdio>, args: impl FnOnce(&Path, &str) -> Vec<String>) -> Self {
         let (dir, (held, address)) = (tempfile::tempdir().unwrap(), free_port());
         let args = args(&dir.path().join("data"), &address);
@@ -212,16 +229,16 @@ impl Running {
     }
 
     /// Polls the node's cluster view until it satisfies the predicate.
-    fn view(&self, what: &str, is_it: impl Fn(&ClusterView) -> bool) -> ClusterView {
+    fn wait_for_view(&self, what: &str, predicate: impl Fn(&ClusterView) -> bool) -> ClusterView {
         let endpoint = [self.address.clone()];
         eventually(what, || {
             let view = self.runtime.block_on(async {
                 let client = Client::connect(&endpoint, Duration::from_secs(1)).await.ok()?;
-                let ask = GetClusterRequest::default();
-                let asked = async { client.admin().get_cluster(ask).await.ok() };
-                tokio::time::timeout(Duration::from_secs(1), asked).await.ok()?
+                let request = GetClusterRequest::default();
+                let call = async { client.admin().get_cluster(request).await.ok() };
+                tokio::time::timeout(Duration::from_secs(1), call).await.ok()?
             });
-            view.map(tonic::Response::into_inner).filter(|view| is_it(view))
+            view.map(tonic::Response::into_inner).filter(|view| predicate(view))
         })
     }
 
@@ -236,17 +253,17 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningDaemon {
     fn drop(&mut self) {
         let _ = self.child.kill(); // it may have exited already
         let _ = self.child.wait();
     }
 }
 
-fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
         assert!(Instant::now() < until, "timed out waiting for {what}");
@@ -260,7 +277,7 @@ fn mkfifo(path: &Path) {
 }
 
 /// Opens a named pipe for non-blocking reads.
-fn reader_of(path: &Path) -> File {
+fn open_pipe_reader(path: &Path) -> File {
     let flags = OFlags::NONBLOCK.bits() as i32;
     File::options().read(true).custom_flags(flags).open(path).unwrap()
 }
@@ -276,18 +293,18 @@ fn full_pipe(path: &Path) -> File {
 }
 
 /// Reads until the output contains `what`.
-fn hears(reader: &mut File, what: &str) {
-    let mut heard = Vec::new();
+fn wait_for_output(reader: &mut File, what: &str) {
+    let mut output = Vec::new();
     eventually(what, || {
-        let _ = reader.read_to_end(&mut heard); // no data may be available yet
-        String::from_utf8_lossy(&heard).contains(what).then_some(())
+        let _ = reader.read_to_end(&mut output); // no data may be available yet
+        String::from_utf8_lossy(&output).contains(what).then_some(())
     });
 }
 
 #[test]
 fn a_node_handles_signals_as_soon_as_it_announces_itself() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP].repeat(3) {
-        let mut node = Running::node(Stdio::piped());
+        let mut node = RunningDaemon::node(Stdio::piped());
         let mut log = BufReader::new(node.child.stderr.take().unwrap()).lines();
         assert!(log.any(|line| line.unwrap().contains(" listening ")));
         node.signal(signal);
@@ -299,19 +316,19 @@ fn a_node_handles_signals_as_soon_as_it_announces_itself() {
 fn a_node_logs_the_platform_implementation_that_it_was_built_with() {
     let is_linux = cfg!(all(target_os = "linux", not(feature = "portable")));
     let log = tempfile::NamedTempFile::new().unwrap();
-    let mut node = Running::node(log.reopen().unwrap());
+    let mut node = RunningDaemon::node(log.reopen().unwrap());
     let name = if is_linux { "linux" } else { "portable" };
-    hears(&mut log.reopen().unwrap(), &format!("platform=\"{name}\""));
-    node.view("the node to serve", |_| true);
+    wait_for_output(&mut log.reopen().unwrap(), &format!("platform=\"{name}\""));
+    node.wait_for_view("the node to serve", |_| true);
     assert_eq!(node.stop(Signal::TERM), Some(0));
 }
 
 #[test]
 #[cfg(target_os = "linux")] // for /dev/full
-fn a_node_lives_whatever_becomes_of_its_log() {
+fn node_keeps_running_when_its_log_is_unwritable() {
     let full = File::options().write(true).open("/dev/full").unwrap();
-    let mut node = Running::node(full);
-    node.view("a node with a log on a full disk", |view| {
+    let mut node = RunningDaemon::node(full);
+    node.wait_for_view("a node with a log on a full disk", |view| {
         view.events.iter().any(|event| event.text.contains("log lines are being dropped: No space"))
     });
     assert_eq!(node.stop(Signal::TERM), Some(0));
@@ -319,34 +336,34 @@ fn a_node_lives_whatever_becomes_of_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("log");
     mkfifo(&pipe);
-    let mut reader = reader_of(&pipe);
-    let mut node = Running::node(full_pipe(&pipe));
-    node.view("a node whose log pipe is full", |_| true);
-    hears(&mut reader, "listening");
+    let mut reader = open_pipe_reader(&pipe);
+    let mut node = RunningDaemon::node(full_pipe(&pipe));
+    node.wait_for_view("a node whose log pipe is full", |_| true);
+    wait_for_output(&mut reader, "listening");
     // The log reader disconnects and later reconnects.
     drop(reader);
     node.signal(Signal::HUP);
-    node.view("a node whose log pipe has no reader", |view| {
+    node.wait_for_view("a node whose log pipe has no reader", |view| {
         view.events
             .iter()
             .any(|event| event.text.contains("log lines are being dropped: Broken pipe"))
     });
-    hears(&mut reader_of(&pipe), "lines were dropped: Broken pipe");
+    wait_for_output(&mut open_pipe_reader(&pipe), "lines were dropped: Broken pipe");
     assert_eq!(node.stop(Signal::TERM), Some(0));
 }
 
 #[test]
-fn a_dev_cluster_stops_on_ctrl_c_though_nobody_reads_what_it_says() {
+fn dev_cluster_stops_on_ctrl_c_when_its_output_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("log");
     mkfifo(&pipe);
-    let _reader = reader_of(&pipe);
-    let mut dev = Running::start(full_pipe(&pipe), |data, address| {
+    let _reader = open_pipe_reader(&pipe);
+    let mut dev = RunningDaemon::start(full_pipe(&pipe), |data, address| {
         let port = address.rsplit_once(':').unwrap().1;
         ["dev", "--nodes", "1", "--base-port", port, "--dir", data.to_str().unwrap()]
             .map(str::to_owned)
             .into()
     });
-    dev.view("the cluster to be initialized", |view| !view.id.is_empty());
+    dev.wait_for_view("the cluster to be initialized", |view| !view.id.is_empty());
     assert_eq!(dev.stop(Signal::INT), Some(0));
 }

@@ -8,13 +8,13 @@ use kvd_cluster::membership::documents;
 use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
 use kvd_core::key::Key;
-use kvd_core::membership::gossip::Packets;
+use kvd_core::membership::gossip::PacketCodec;
 use kvd_core::paxos::{Register, change};
-use kvd_core::placement::history::{History, Parts};
+use kvd_core::placement::history::{History, PartitionSet};
 use kvd_core::placement::layout::{Change, Layout, Member};
-use kvd_core::version::context::Sealer;
+use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
-use kvd_core::version::object::{Intent, Minter, Object, Outline, Record, Scope};
+use kvd_core::version::object::{ContextScope, DotSource, Object, Outline, Record, WriteIntent};
 use kvd_core::version::vector::Actor;
 use kvd_maintenance::change::ops;
 use kvd_storage::record::{self, BadRecord};
@@ -63,7 +63,7 @@ fn mutated_outlines_are_rejected_or_usable() {
     for (name, sample) in samples("object-") {
         let object = Object::decode(sample.into()).unwrap();
         let mut encoded = Vec::new();
-        Outline::of(&object).encode_into(&mut encoded);
+        Outline::from_object(&object).encode_into(&mut encoded);
         fuzz(&name, &encoded, |bytes| decode_outline(bytes, &object));
     }
 }
@@ -83,7 +83,7 @@ fn mutated_layout_deltas_are_rejected_or_usable() {
 #[test]
 fn mutated_layout_histories_are_rejected_or_usable() {
     let heavier = Member { weight: 9, ..LAYOUT.members()[0].clone() };
-    let child = LAYOUT.changed(&[Change::Set(heavier)], Vec::new(), None).unwrap();
+    let child = LAYOUT.with_changes(&[Change::Set(heavier)], Vec::new(), None).unwrap();
     let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
     let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
     fuzz("history", &documents::encode(&history).0, |bytes| {
@@ -167,7 +167,7 @@ fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
 
 /// The key that all samples were written for.
 static KEY: LazyLock<Key> =
-    LazyLock::new(|| Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap());
+    LazyLock::new(|| Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap());
 
 static COUNTER: LazyLock<Object> =
     LazyLock::new(|| Object::decode(samples("object-v5").remove(0).1.into()).unwrap());
@@ -182,30 +182,31 @@ fn decode_object(bytes: &[u8]) -> bool {
 fn use_object(object: Object) {
     assert_eq!(Object::decode(object.encode().into()).unwrap().encode(), object.encode());
     for visible in object.visible(0, |_| 0) {
-        let _ = visible.record.value.as_ref().map(value::restore);
+        let _ = visible.record.value.as_ref().map(value::decompress);
     }
-    let _ = (object.context(Scope::VisibleAt(0)), object.retirement_digest(), object.sum(0));
+    let _ = (object.context(ContextScope::VisibleAt(0)), object.retirement_digest(), object.sum(0));
     COUNTER.clone().merge(&object);
 
     // A register parses its request history only when it needs it.
     if !object.history().is_empty() {
-        let register = Register::of(object);
+        let register = Register::from_object(object);
         let _ = register.lease().map(|lease| lease.expires_at_ms());
         let retry = change::Change {
             request: RequestId(3),
             attempt: change::Attempt::Retry,
             condition: change::Condition::None,
-            what: change::What::More { by: 7, ends_ms: None },
+            operation: change::Operation::Increment { delta: 7, ends_ms: None },
         };
         let proposer = change::Proposer { keeps_history: true, ..Default::default() };
-        retry.apply_after(&proposer, &register, |_| 1);
+        retry.apply(&proposer, &register, |_| 1);
     }
 }
 
 fn decode_outline(bytes: &[u8], original: &Object) -> bool {
     let Ok(outline) = Outline::decode(Bytes::copy_from_slice(bytes)) else { return false };
-    let _ = (outline.ends_ms(), outline.horizon_ms(), outline.newest());
-    let _ = (Outline::of(original).merge(None, &outline), outline.before_merge(original));
+    let _ = (outline.expires_at_ms(), outline.horizon_ms(), outline.ranked_write());
+    let _ =
+        (Outline::from_object(original).merge(None, &outline), outline.base_for_merge(original));
     outline.with_values_of(original).map(|object| object.visible(0, |_| 0));
     true
 }
@@ -221,13 +222,13 @@ fn decode_record(bytes: &[u8]) -> bool {
     let decoded = record::decode(&stored_key, bytes.clone());
     assert!(!matches!(decoded, Err(BadRecord::Checksum { .. })), "the CRC was not recomputed");
     decoded.into_iter().for_each(use_object);
-    if record::place(&stored_key, &bytes).is_some() {
+    if record::value_pointer(&stored_key, &bytes).is_some() {
         let logged = record::encode(&stored_key, &COUNTER);
         let _ = record::resolve(&stored_key, bytes.clone(), Some(logged.into()));
         let _ = record::outline(&bytes);
     }
-    let _ = (record::newest(&stored_key, &bytes), record::parse_key(&bytes));
-    !record::derive(&stored_key, &bytes).is_damaged
+    let _ = (record::lww_version(&stored_key, &bytes), record::parse_key(&bytes));
+    !record::summarize(&stored_key, &bytes).is_corrupt
 }
 
 /// Recomputes the seal in the last 16 bytes, then opens a context and deletes what it covers.
@@ -236,14 +237,22 @@ fn decode_context(bytes: &[u8]) -> bool {
     if let Some((body, seal)) = bytes.split_last_chunk_mut() {
         *seal = SipHasher24::new_with_key(&SECRET).hash(body).as_u128().to_be_bytes();
     }
-    let Ok(seen) = Sealer::new(ClusterId(1), SECRET).open_seen(&KEY, &bytes.into()) else {
+    let Ok(seen) = ContextSealer::new(ClusterId(1), SECRET).open_context(&KEY, &bytes.into())
+    else {
         return false;
     };
-    let record =
-        Record { value: None, request: RequestId(99), checksum: 0, rank: None, ends_ms: None };
-    let intent = Intent { context: Some(seen), uses_metadata: true, ..Intent::new(None, record) };
+    let record = Record {
+        value: None,
+        request: RequestId(99),
+        checksum: 0,
+        rank: None,
+        expires_at_ms: None,
+    };
+    let intent =
+        WriteIntent { context: Some(seen), uses_metadata: true, ..WriteIntent::new(None, record) };
     let clock = &mut HybridClock::resume(Counter::default());
-    let minter = Minter { incarnation: Incarnation(8), clock, now_ms: 20, fresh_actor: Actor(99) };
+    let minter =
+        DotSource { incarnation: Incarnation(8), clock, now_ms: 20, fresh_actor: Actor(99) };
     let _ = Object::coordinate(Some(COUNTER.clone()), &intent, minter);
     true
 }
@@ -258,18 +267,18 @@ fn decode_layout(bytes: &[u8]) -> bool {
 fn decode_messages(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {
-        let _ = Parts::from_bytes(bits, bytes);
+        let _ = PartitionSet::from_bytes(bits, bytes);
     }
-    let _ = Packets.decode_header(bytes);
-    let _ = Packets.decode_member(bytes);
-    let _ = ops::note_of(bytes);
+    let _ = PacketCodec.decode_header(bytes);
+    let _ = PacketCodec.decode_member(bytes);
+    let _ = ops::decode_note(bytes);
     let _ = documents::decode(bytes, |_| None);
     let history = v1::History { layouts: vec![shared.clone()], ..Default::default() };
-    let _ = documents::heard(&history, |_| None);
+    let _ = documents::from_wire(&history, |_| None);
     let base_id = LAYOUT.id().to_bytes().to_vec().into();
     let delta = v1::LayoutDelta { base_id, delta: shared.clone() };
     let history = v1::History { deltas: vec![delta], ..Default::default() };
-    let _ = documents::heard(&history, |_| Some(Arc::clone(&LAYOUT)));
+    let _ = documents::from_wire(&history, |_| Some(Arc::clone(&LAYOUT)));
 
     let _ = v1::LinkRequest::decode(bytes);
     let _ = v1::LinkReply::decode(bytes);

@@ -8,12 +8,13 @@ use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{Ballot, Register, change};
-use kvd_core::placement::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode};
+use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Member, Mode};
 use kvd_core::value::{Codec, Value};
-use kvd_core::version::context::Sealer;
+use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::{
-    Action, Additions, Intent, Mine, Minter, Object, Rank, Record, Scope, Seen,
+    CausalContext, ContextScope, DotSource, LocalActor, Object, Rank, RecentIncrements, Record,
+    WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_storage::record;
@@ -28,7 +29,7 @@ fn sample(name: &str, written: &[u8]) -> Bytes {
 }
 
 fn key() -> Key {
-    Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap()
+    Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap()
 }
 
 fn dot(actor: u64, ms: u64) -> Dot {
@@ -36,7 +37,7 @@ fn dot(actor: u64, ms: u64) -> Dot {
 }
 
 fn record(value: Option<Value>, request: u128, checksum: u32) -> Record {
-    Record { value, request: RequestId(request), checksum, rank: None, ends_ms: None }
+    Record { value, request: RequestId(request), checksum, rank: None, expires_at_ms: None }
 }
 
 fn plain() -> Option<Value> {
@@ -45,7 +46,7 @@ fn plain() -> Option<Value> {
 
 /// Returns a clock that covers all writes of actor 5 up to 9 ms, and one write of actor 6.
 fn clock() -> Clock {
-    let mut clock = Clock::of_dots([dot(6, 20)]);
+    let mut clock = Clock::from_dots([dot(6, 20)]);
     clock.advance(dot(5, 9));
     clock
 }
@@ -76,12 +77,12 @@ fn object_version_2() {
         sibling(3, None),
         sibling(4, plain()),
     ];
-    let clock = Clock::of_dots(siblings.iter().map(|(dot, _)| *dot));
+    let clock = Clock::from_dots(siblings.iter().map(|(dot, _)| *dot));
     let object = Object::from_parts(clock, siblings);
     let read = Object::decode(sample("object-v2.bin", &object.encode()));
     assert_eq!(read, Ok(object));
     for (_, record) in read.unwrap().live(0) {
-        let shown = value::restore(record.value.as_ref().unwrap()).unwrap();
+        let shown = value::decompress(record.value.as_ref().unwrap()).unwrap();
         assert!(shown == [b'a'; 100][..] || shown == "value", "{shown:?}");
     }
 }
@@ -90,110 +91,122 @@ fn object_version_2() {
 #[test]
 fn object_version_3() {
     let terms = (Some(Rank(11 << 16)), Some(1_800_000));
-    let newest = Record { rank: terms.0, ends_ms: terms.1, ..record(compressed(Codec::Lz4), 3, 7) };
-    let object = Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), newest)]);
+    let newest =
+        Record { rank: terms.0, expires_at_ms: terms.1, ..record(compressed(Codec::Lz4), 3, 7) };
+    let object = Object::from_parts(Clock::from_dots([dot(5, 9)]), [(dot(5, 9), newest)]);
     assert_eq!(Object::decode(sample("object-v3.bin", &object.encode())), Ok(object));
 }
 
 /// A register whose history records one add, decided by a retry.
 #[test]
 fn object_version_4() {
-    let (attempt, what) = (change::Attempt::Retry, change::What::More { by: 7, ends_ms: None });
+    let (attempt, what) =
+        (change::Attempt::Retry, change::Operation::Increment { delta: 7, ends_ms: None });
     let condition = change::Condition::None;
-    let add = change::Change { request: RequestId(3), attempt, condition, what };
+    let add = change::Change { request: RequestId(3), attempt, condition, operation: what };
     let ballot = Ballot { time: 9, tag: 5 };
     let proposer = change::Proposer { ballot, keeps_history: true, ..Default::default() };
-    let added = add.apply_after(&proposer, &Register::default(), |_| 1);
+    let added = add.apply(&proposer, &Register::default(), |_| 1);
     let stored = Object::decode(sample("object-v4.bin", &added.register.object().encode()));
-    let retried = add.apply_after(&proposer, &Register::of(stored.unwrap()), |_| 1);
-    assert_eq!((retried.done, retried.effect), (added.done, change::Effect::None));
+    let retried = add.apply(&proposer, &Register::from_object(stored.unwrap()), |_| 1);
+    assert_eq!((retried.outcome, retried.effect), (added.outcome, change::Effect::None));
 }
 
 /// A register whose history names the add that started its TTL.
 #[test]
 fn object_version_4_with_a_ttl_origin() {
-    let add = |there: &Register, time: u64| {
-        let what = change::What::More { by: 7, ends_ms: Some(change::end_after(500)) };
+    let add = |current: &Register, time: u64| {
+        let what =
+            change::Operation::Increment { delta: 7, ends_ms: Some(change::encode_ttl(500)) };
         let (attempt, condition) = (change::Attempt::First, change::Condition::None);
-        let add = change::Change { request: RequestId(time.into()), attempt, condition, what };
+        let add =
+            change::Change { request: RequestId(time.into()), attempt, condition, operation: what };
         let proposer = change::Proposer {
             ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
             keeps_history: true,
             keeps_ttl_origin: true,
             ..Default::default()
         };
-        add.apply_after(&proposer, there, |_| 1).register
+        add.apply(&proposer, current, |_| 1).register
     };
     let written = add(&add(&Register::default(), 9), 11).object().encode();
-    let stored = Register::of(Object::decode(sample("object-v4-ttl.bin", &written)).unwrap());
+    let stored =
+        Register::from_object(Object::decode(sample("object-v4-ttl.bin", &written)).unwrap());
     assert_eq!(stored.lease().map(|it| (it.origin, it.expires_at_ms())), Some((dot(5, 9), 509)));
 }
 
 #[test]
 fn record_format_1() {
-    let place = record::stored_key(&key());
+    let stored_key = record::stored_key(&key());
     let mut clock = Clock::new();
     clock.advance(dot(5, 9));
-    let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
+    let mine = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
     let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
-    let object = object.with_mine(Some(mine));
-    let sample = sample("record-v1.bin", &record::encode(&place, &object));
-    assert_eq!(record::decode(&place, sample), Ok(object));
+    let object = object.with_local_actor(Some(mine));
+    let sample = sample("record-v1.bin", &record::encode(&stored_key, &object));
+    assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
 /// A partial copy: see `kvd/crates/core/src/repair/heal.rs`.
 #[test]
 fn record_format_2() {
-    let place = record::stored_key(&key());
-    let clock = Clock::of_dots([dot(5, 9)]);
+    let stored_key = record::stored_key(&key());
+    let clock = Clock::from_dots([dot(5, 9)]);
     let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
     let object = object.with_partial(true);
-    let sample = sample("record-v2.bin", &record::encode(&place, &object));
-    assert_eq!(record::decode(&place, sample), Ok(object));
+    let sample = sample("record-v2.bin", &record::encode(&stored_key, &object));
+    assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
 /// The database's pointer to a record that is stored in the value log.
 #[test]
 fn record_format_3() {
-    let place = record::stored_key(&key());
+    let stored_key = record::stored_key(&key());
     let mut clock = Clock::new();
     clock.advance(dot(5, 9));
-    let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
+    let mine = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
     let value = Some(Value::Plain(vec![7; 300].into()));
     let object = Object::from_parts(clock, [(dot(5, 9), record(value, 3, 1))]);
-    let whole = Bytes::from(record::encode(&place, &object.with_mine(Some(mine))));
-    let sample = sample("record-v3.bin", &record::stored(&place, &whole, (2, 4096)));
-    let lies = record::Place { segment: 2, offset: 4096, length: whole.len() as u32 };
-    assert_eq!(record::placed(&place, &sample).map(|it| it.place), Some(lies));
-    assert_eq!(record::derive(&place, &sample), record::derive(&place, &whole));
+    let whole = Bytes::from(record::encode(&stored_key, &object.with_local_actor(Some(mine))));
+    let sample =
+        sample("record-v3.bin", &record::to_database_entry(&stored_key, &whole, (2, 4096)));
+    let location =
+        record::ValuePointer { segment: 2, offset: 4096, full_length: whole.len() as u32 };
+    assert_eq!(
+        record::decode_pointer_record(&stored_key, &sample).map(|it| it.location),
+        Some(location)
+    );
+    assert_eq!(record::summarize(&stored_key, &sample), record::summarize(&stored_key, &whole));
 }
 
 /// Builds a counter that has adopted a value and been touched, partly reset and marked for
 /// retirement.
 fn counter() -> Object {
-    let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), Additions::default());
+    let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), RecentIncrements::default());
     let number = Some(Value::Plain("-300".into()));
     let mut object =
-        Object::from_parts(Clock::of_dots([dot(20, 1)]), [(dot(20, 1), record(number, 1, 2))]);
-    let mut first_add = Seen::default();
+        Object::from_parts(Clock::from_dots([dot(20, 1)]), [(dot(20, 1), record(number, 1, 2))]);
+    let mut first_add = CausalContext::default();
     for step in 1..=15_u64 {
         let (action, context) = match step {
-            14 => (Action::Touch, Seen::default()),
-            15 => (Action::Write, Seen { clock: Clock::new(), ..first_add.clone() }),
-            _ => (Action::Add(step as i64 * 100), Seen::default()),
+            14 => (WriteAction::Touch, CausalContext::default()),
+            15 => (WriteAction::Write, CausalContext { clock: Clock::new(), ..first_add.clone() }),
+            _ => (WriteAction::Add(step as i64 * 100), CausalContext::default()),
         };
-        let record = Record { ends_ms: Some(9000), ..record(None, step.into(), 0) };
+        let record = Record { expires_at_ms: Some(9000), ..record(None, step.into(), 0) };
         let intent =
-            Intent { action, context: Some(context), record, uses_metadata: true, read: None };
+            WriteIntent { action, context: Some(context), record, uses_metadata: true, read: None };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
-        let minter = Minter { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
+        let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
         let done = match action {
-            Action::Add(by) => additions.coordinate(Some(object), (&intent, by), |_| 0, minter),
+            WriteAction::Add(by) => {
+                additions.coordinate(Some(object), (&intent, by), |_| 0, minter)
+            }
             _ => Object::coordinate(Some(object), &intent, minter),
         };
-        object = done.unwrap().object.with_mine(None);
+        object = done.unwrap().object.with_local_actor(None);
         if step == 1 {
-            first_add = object.context(Scope::Everything);
+            first_add = object.context(ContextScope::Everything);
         }
     }
     assert!(object.mark_for_retirement());
@@ -210,9 +223,10 @@ fn object_version_5() {
 
 #[test]
 fn context_version_2() {
-    let (sealer, seen) = (Sealer::new(ClusterId(1), [7; 16]), counter().context(Scope::Everything));
-    let sample = sample("context-v2.bin", &sealer.seal_seen(&key(), &seen));
-    assert_eq!(sealer.open_seen(&key(), &sample), Ok(seen));
+    let (sealer, seen) =
+        (ContextSealer::new(ClusterId(1), [7; 16]), counter().context(ContextScope::Everything));
+    let sample = sample("context-v2.bin", &sealer.seal_context(&key(), &seen));
+    assert_eq!(sealer.open_context(&key(), &sample), Ok(seen));
 }
 
 /// The pointer that a touch of a large record writes.
@@ -221,36 +235,40 @@ fn record_format_4() {
     let stored_key = record::stored_key(&key());
     let value = Some(Value::Plain(vec![7; 2000].into()));
     let object =
-        Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), record(value, 3, 1))]);
+        Object::from_parts(Clock::from_dots([dot(5, 9)]), [(dot(5, 9), record(value, 3, 1))]);
     let logged = Bytes::from(record::encode(&stored_key, &object));
-    let pointer = record::placed(&stored_key, &record::stored(&stored_key, &logged, (2, 4096)));
-    let expiry = Record { ends_ms: Some(5000), ..record(None, 0, 0) };
-    let intent = Intent { action: Action::Touch, ..Intent::new(None, expiry) };
+    let pointer = record::decode_pointer_record(
+        &stored_key,
+        &record::to_database_entry(&stored_key, &logged, (2, 4096)),
+    );
+    let expiry = Record { expires_at_ms: Some(5000), ..record(None, 0, 0) };
+    let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, expiry) };
     let clock = &mut HybridClock::resume(Counter::default());
-    let minter = Minter { incarnation: Incarnation(8), clock, now_ms: 10, fresh_actor: Actor(5) };
+    let minter =
+        DotSource { incarnation: Incarnation(8), clock, now_ms: 10, fresh_actor: Actor(5) };
     let touched = Object::coordinate(Some(object), &intent, minter).unwrap().object;
     let amended = pointer.unwrap().amended_to(&stored_key, &touched).unwrap();
     let sample = sample("record-v4.bin", &amended);
     for bit in 0..sample.len() * 8 {
         let mut corrupt = sample.to_vec();
         corrupt[bit / 8] ^= 1 << (bit % 8);
-        assert!(record::derive(&stored_key, &corrupt.into()).is_damaged, "bit {bit}");
+        assert!(record::summarize(&stored_key, &corrupt.into()).is_corrupt, "bit {bit}");
     }
     let current = record::resolve(&stored_key, sample.clone(), Some(logged));
-    assert_eq!(record::derive(&stored_key, &sample), record::derive(&stored_key, &current));
+    assert_eq!(record::summarize(&stored_key, &sample), record::summarize(&stored_key, &current));
     assert_eq!(record::decode(&stored_key, current), Ok(touched));
 }
 
 #[test]
 fn context_version_1() {
-    let sealer = Sealer::new(ClusterId(1), [7; 16]);
+    let sealer = ContextSealer::new(ClusterId(1), [7; 16]);
     let sample = sample("context-v1.bin", &sealer.seal(&key(), &clock()));
     assert_eq!(sealer.open(&key(), &sample), Ok(clock()));
 }
 
 fn keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspace {
     let (name, value_bytes_max) = (name.to_owned(), 1 << 20);
-    let (conflicts, stamp, generation) = (Conflicts::Siblings, 0, 0);
+    let (conflicts, stamp, generation) = (ConflictPolicy::Siblings, 0, 0);
     Keyspace {
         name,
         n,
@@ -265,7 +283,7 @@ fn keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspa
         value_bytes_max,
         stamp,
         generation,
-        made_as: None,
+        original_name: None,
     }
 }
 
@@ -280,12 +298,12 @@ fn layout() -> Layout {
     let default = keyspace("default", 2, Mode::Sloppy, None);
     let first = Layout::genesis("test", vec![member(1), member(2), member(3)], default).unwrap();
     let logs = Change::CreateKeyspace(keyspace("logs", 1, Mode::Strict, None));
-    first.changed(&[logs], Vec::new(), None).unwrap()
+    first.with_changes(&[logs], Vec::new(), None).unwrap()
 }
 
 /// Asserts that a layout from before the zone spread setting decodes correctly and re-encodes to
 /// the same bytes.
-fn old_layout(name: &str, depth: u64, keyspaces: &[&str]) {
+fn assert_old_layout_round_trips(name: &str, depth: u64, keyspaces: &[&str]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();
     let layout = Layout::decode(&sample).unwrap();
@@ -297,12 +315,12 @@ fn old_layout(name: &str, depth: u64, keyspaces: &[&str]) {
 
 #[test]
 fn layout_version_1() {
-    old_layout("layout-v1.bin", 2, &["default", "logs"]);
+    assert_old_layout_round_trips("layout-v1.bin", 2, &["default", "logs"]);
 }
 
 #[test]
 fn layout_version_2() {
-    old_layout("layout-v2.bin", 4, &["default", "logs", "lz4", "zstd"]);
+    assert_old_layout_round_trips("layout-v2.bin", 4, &["default", "logs", "lz4", "zstd"]);
 }
 
 #[test]
@@ -314,31 +332,33 @@ fn layout_version_3() {
     let changes = [
         Change::Set(heavier),
         Change::Remove { uid, lost: true },
-        Change::DropKeyspace(KeyspaceId::of("logs")),
+        Change::DropKeyspace(KeyspaceId::from_name("logs")),
         Change::Spread(2),
     ];
-    let layout = first.changed(&changes, b"a note".to_vec(), None).unwrap();
+    let layout = first.with_changes(&changes, b"a note".to_vec(), None).unwrap();
     assert_eq!(Layout::decode(&sample("layout-v3.bin", &layout.encode())), Ok(layout));
 }
 
 #[test]
 fn layout_version_4() {
-    let anew = |name: &str| Change::CreateKeyspace(keyspace(name, 2, Mode::Strict, None));
+    let create = |name: &str| Change::CreateKeyspace(keyspace(name, 2, Mode::Strict, None));
     let drop_it = |layout: &Layout| {
         let id = layout.keyspace("logs").unwrap().id();
-        layout.changed(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
+        layout.with_changes(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
     };
     let dropped = drop_it(&layout());
-    let again = dropped.changed(&[anew("logs")], Vec::new(), None).unwrap();
-    let layout = drop_it(&again).changed(&[anew("logs")], Vec::new(), None).unwrap();
+    let again = dropped.with_changes(&[create("logs")], Vec::new(), None).unwrap();
+    let layout = drop_it(&again).with_changes(&[create("logs")], Vec::new(), None).unwrap();
     assert_eq!(Layout::decode(&sample("layout-v4.bin", &layout.encode())), Ok(layout));
 }
 
 #[test]
 fn layout_version_5() {
     let sessions = keyspace("sessions", 2, Mode::Strict, None);
-    let sessions = Keyspace { conflicts: Conflicts::Newest, ttl_ms: 1_800_000, ..sessions };
-    let layout = layout().changed(&[Change::CreateKeyspace(sessions)], Vec::new(), None).unwrap();
+    let sessions =
+        Keyspace { conflicts: ConflictPolicy::LastWriteWins, ttl_ms: 1_800_000, ..sessions };
+    let layout =
+        layout().with_changes(&[Change::CreateKeyspace(sessions)], Vec::new(), None).unwrap();
     assert_eq!(Layout::decode(&sample("layout-v5.bin", &layout.encode())), Ok(layout));
 }
 
@@ -346,13 +366,16 @@ fn layout_version_5() {
 fn layout_version_6() {
     let events = keyspace("events", 2, Mode::Strict, None);
     let events = Keyspace { group_by: Some(b'/'), ttl_max_ms: 60_000, ..events };
-    let there =
-        layout().changed(&[Change::CreateKeyspace(events.clone())], Vec::new(), None).unwrap();
-    let locks =
-        Keyspace { r: 2, conflicts: Conflicts::Never, ..keyspace("locks", 2, Mode::Strict, None) };
-    let there = there.changed(&[Change::CreateKeyspace(locks)], Vec::new(), None).unwrap();
-    let id = there.keyspace("events").unwrap().id();
+    let current =
+        layout().with_changes(&[Change::CreateKeyspace(events.clone())], Vec::new(), None).unwrap();
+    let locks = Keyspace {
+        r: 2,
+        conflicts: ConflictPolicy::Linearizable,
+        ..keyspace("locks", 2, Mode::Strict, None)
+    };
+    let current = current.with_changes(&[Change::CreateKeyspace(locks)], Vec::new(), None).unwrap();
+    let id = current.keyspace("events").unwrap().id();
     let changes = [Change::DropKeyspace(id), Change::CreateKeyspace(events)];
-    let layout = there.changed(&changes, Vec::new(), None).unwrap();
+    let layout = current.with_changes(&changes, Vec::new(), None).unwrap();
     assert_eq!(Layout::decode(&sample("layout-v6.bin", &layout.encode())), Ok(layout));
 }

@@ -5,30 +5,30 @@ use crate::state::Millis;
 use proto::shell::quoted;
 
 /// How long a notice stays on screen.
-const TOLD_FOR: Millis = 8_000;
+const NOTICE_DURATION: Millis = 8_000;
 
 impl App {
     /// Copies a command to the clipboard. Also displays it, because not every terminal allows
     /// programs to set the clipboard.
     pub(super) fn copy(&mut self, command: String) -> Effect {
-        self.tell(format!("copied: {command}"));
+        self.show_notice(format!("copied: {command}"));
         Effect::Copy(command)
     }
 
     /// Shows a temporary notice in the footer.
-    pub(super) fn tell(&mut self, what: String) {
-        self.told = Some((what, self.now));
+    pub(super) fn show_notice(&mut self, text: String) {
+        self.notice = Some((text, self.now));
     }
 
     /// Returns the current notice, unless it has expired.
-    pub fn told(&self) -> Option<&str> {
-        let (what, at) = self.told.as_ref()?;
-        (self.now.saturating_sub(*at) < TOLD_FOR).then_some(what)
+    pub fn notice(&self) -> Option<&str> {
+        let (text, at) = self.notice.as_ref()?;
+        (self.now.saturating_sub(*at) < NOTICE_DURATION).then_some(text)
     }
 
     /// Returns the kvctl command that prints the information on screen.
-    pub fn command(&self) -> String {
-        let node = self.node().map(|node| quoted(&node.seen.name));
+    pub fn equivalent_command(&self) -> String {
+        let node = self.node().map(|node| quoted(&node.view.name));
         let op = self.cluster().and_then(|cluster| cluster.view.ops.first());
         match (self.screen, node, op) {
             (Screen::Ring, Some(node), _) => format!("kvctl ring show --node {node}"),

@@ -1,9 +1,9 @@
 //! The admin dialog: choose an action, review its effects, and confirm. No single key press changes
 //! the cluster.
 
-use super::choices::{Choice, Then};
-use super::{App, Effect, Rights};
-use crate::change::{AdminAction, Answer, Form, Request};
+use super::choices::{Choice, NextStep};
+use super::{App, Effect, Permissions};
+use crate::change::{AdminAction, AdminRequest, AdminResponse, Form};
 use crate::keymap::{Action, Edit};
 use proto::format::hex;
 use proto::v1::Plan;
@@ -12,62 +12,62 @@ use proto::v1::Plan;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dialog {
     /// A description of the selected item, used as the title.
-    pub about: String,
-    pub step: Step,
+    pub subject: String,
+    pub step: DialogStep,
     /// Scroll offset, in lines.
-    pub from: usize,
+    pub scroll_offset: usize,
     /// ID of the latest request. Responses to any other request are outdated.
-    asked: u64,
+    request_id: u64,
 }
 
 /// The current step of the admin dialog.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum DialogStep {
     Choose {
         choices: Vec<Choice>,
         row: usize,
     },
     /// The user is entering the action's arguments.
-    Fill {
+    Input {
         form: Form,
         typed: String,
-        wrong: String,
+        error: String,
     },
     /// A request to plan or to apply the action is in flight.
     Wait {
         action: AdminAction,
-        doing: bool,
+        applying: bool,
     },
-    Confirm(Question),
+    Confirm(Confirmation),
     /// The action has succeeded or failed, and the result is displayed.
-    Told {
+    Finished {
         action: AdminAction,
-        said: Vec<String>,
-        well: bool,
+        messages: Vec<String>,
+        succeeded: bool,
     },
 }
 
 /// The final confirmation prompt for an action.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Question {
+pub struct Confirmation {
     pub action: AdminAction,
     /// The plan computed by the cluster, or `None` if the action needs no plan.
     pub plan: Option<Box<Plan>>,
     /// Whether the plan was recomputed because the cluster changed after an earlier confirmation.
-    pub anew: bool,
+    pub replanned: bool,
     /// The text that the user must type to confirm. Empty if no typing is required.
-    pub name: String,
+    pub required_text: String,
     pub typed: String,
     /// Whether Apply has the focus rather than Cancel.
-    pub yes: bool,
+    pub apply_focused: bool,
 }
 
 impl Dialog {
     /// Returns whether the current step takes text input.
-    pub(super) fn is_typed(&self) -> bool {
+    pub(super) fn takes_text_input(&self) -> bool {
         match &self.step {
-            Step::Fill { .. } => true,
-            Step::Confirm(question) => !question.name.is_empty(),
+            DialogStep::Input { .. } => true,
+            DialogStep::Confirm(question) => !question.required_text.is_empty(),
             _ => false,
         }
     }
@@ -75,23 +75,25 @@ impl Dialog {
     /// Returns the equivalent kvctl command, once the action is fully specified.
     pub fn command(&self) -> Option<String> {
         match &self.step {
-            Step::Choose { choices, row } => match &choices.get(*row)?.then {
-                Then::Do(action) => Some(action.command()),
-                Then::Ask(_) => None,
+            DialogStep::Choose { choices, row } => match &choices.get(*row)?.next {
+                NextStep::Perform(action) => Some(action.command()),
+                NextStep::Prompt(_) => None,
             },
-            Step::Fill { .. } => None,
-            Step::Wait { action, .. } | Step::Told { action, .. } => Some(action.command()),
-            Step::Confirm(question) => Some(question.action.command()),
+            DialogStep::Input { .. } => None,
+            DialogStep::Wait { action, .. } | DialogStep::Finished { action, .. } => {
+                Some(action.command())
+            }
+            DialogStep::Confirm(question) => Some(question.action.command()),
         }
     }
 
     fn scroll(&mut self, by: isize) {
         match &mut self.step {
-            Step::Choose { choices, row } => {
+            DialogStep::Choose { choices, row } => {
                 *row = row.saturating_add_signed(by).min(choices.len().saturating_sub(1));
             }
             // The view knows the number of lines and clamps the offset to it.
-            _ => self.from = self.from.saturating_add_signed(by).min(1_000),
+            _ => self.scroll_offset = self.scroll_offset.saturating_add_signed(by).min(1_000),
         }
     }
 }
@@ -99,29 +101,33 @@ impl Dialog {
 impl App {
     /// Opens the menu of actions for the current selection.
     pub(super) fn open_dialog(&mut self) {
-        let Rights::Admin { cluster_id, .. } = &self.rights else {
-            self.tell("kvtop is read-only; restart it with --admin to change the cluster".into());
+        let Permissions::Admin { cluster_id, .. } = &self.permissions else {
+            self.show_notice(
+                "kvtop is read-only; restart it with --admin to change the cluster".into(),
+            );
             return;
         };
         let id = self.live.as_ref().map(|cluster| hex(&cluster.view.id));
         if id.is_some_and(|id| !id.starts_with(&cluster_id.to_lowercase())) {
-            self.tell("changes are disabled: the cluster ID does not match the profile".into());
+            self.show_notice(
+                "changes are disabled: the cluster ID does not match the profile".into(),
+            );
             return;
         }
-        if let Some((about, choices)) = self.choices() {
+        if let Some((subject, choices)) = self.choices() {
             self.help = None;
-            let step = Step::Choose { choices, row: 0 };
-            self.dialog = Some(Dialog { about, step, from: 0, asked: 0 });
+            let step = DialogStep::Choose { choices, row: 0 };
+            self.dialog = Some(Dialog { subject, step, scroll_offset: 0, request_id: 0 });
         }
     }
 
     /// Handles a key press in the dialog. Drops `dialog` if the key closes it.
-    pub(super) fn in_dialog(&mut self, mut dialog: Dialog, action: Action) -> Effect {
-        let page = super::PAGE;
+    pub(super) fn handle_dialog_key(&mut self, mut dialog: Dialog, action: Action) -> Effect {
+        let page = super::PAGE_ROWS;
         match action {
             Action::Quit => return Effect::Quit,
-            Action::Release => return Effect::None,
-            Action::Enter => return self.enter(dialog),
+            Action::Escape => return Effect::None,
+            Action::Enter => return self.advance_dialog(dialog),
             Action::Down => dialog.scroll(1),
             Action::Up => dialog.scroll(-1),
             Action::PageDown => dialog.scroll(page),
@@ -129,10 +135,10 @@ impl App {
             Action::First => dialog.scroll(isize::MIN),
             Action::Last => dialog.scroll(isize::MAX),
             Action::Left | Action::Right => {
-                if let Step::Confirm(question) = &mut dialog.step
-                    && question.name.is_empty()
+                if let DialogStep::Confirm(question) = &mut dialog.step
+                    && question.required_text.is_empty()
                 {
-                    question.yes = !question.yes;
+                    question.apply_focused = !question.apply_focused;
                 }
             }
             _ => {}
@@ -144,18 +150,18 @@ impl App {
     /// Handles text input in the dialog.
     pub(super) fn type_in_dialog(&mut self, mut dialog: Dialog, edit: Edit) -> Effect {
         match edit {
-            Edit::Drop => return Effect::None,
-            Edit::Keep => return self.enter(dialog),
+            Edit::Cancel => return Effect::None,
+            Edit::Submit => return self.advance_dialog(dialog),
             Edit::Previous => dialog.scroll(-1),
             Edit::Next => dialog.scroll(1),
             edit => match &mut dialog.step {
-                Step::Fill { typed, wrong, .. } => {
+                DialogStep::Input { typed, error: wrong, .. } => {
                     edit.apply(typed);
                     wrong.clear();
                 }
-                Step::Confirm(question) => {
+                DialogStep::Confirm(question) => {
                     edit.apply(&mut question.typed);
-                    question.yes = question.typed == question.name;
+                    question.apply_focused = question.typed == question.required_text;
                 }
                 _ => {}
             },
@@ -169,55 +175,56 @@ impl App {
     pub(super) fn click_in_dialog(&mut self, place: usize) -> Effect {
         let Some(mut dialog) = self.dialog.take() else { return Effect::None };
         let here = match &mut dialog.step {
-            Step::Choose { row, .. } => std::mem::replace(row, place) == place,
-            Step::Confirm(question) if question.name.is_empty() => {
-                std::mem::replace(&mut question.yes, place == 1) == (place == 1)
+            DialogStep::Choose { row, .. } => std::mem::replace(row, place) == place,
+            DialogStep::Confirm(question) if question.required_text.is_empty() => {
+                std::mem::replace(&mut question.apply_focused, place == 1) == (place == 1)
             }
-            Step::Confirm(question) => question.yes == (place == 1),
+            DialogStep::Confirm(question) => question.apply_focused == (place == 1),
             _ => true,
         };
         if here {
-            return self.enter(dialog);
+            return self.advance_dialog(dialog);
         }
         self.dialog = Some(dialog);
         Effect::None
     }
 
-    fn enter(&mut self, mut dialog: Dialog) -> Effect {
+    fn advance_dialog(&mut self, mut dialog: Dialog) -> Effect {
         let request = match dialog.step.clone() {
-            Step::Choose { choices, row } => match choices.get(row).map(|it| it.then.clone()) {
-                Some(Then::Do(action)) => self.prepare(&mut dialog, action),
-                Some(Then::Ask(form)) => {
-                    let (typed, wrong) = (String::new(), String::new());
-                    dialog.step = Step::Fill { form, typed, wrong };
+            DialogStep::Choose { choices, row } => match choices.get(row).map(|it| it.next.clone())
+            {
+                Some(NextStep::Perform(action)) => self.prepare(&mut dialog, action),
+                Some(NextStep::Prompt(form)) => {
+                    let (typed, error) = (String::new(), String::new());
+                    dialog.step = DialogStep::Input { form, typed, error };
                     None
                 }
                 None => return Effect::None,
             },
-            Step::Fill { form, typed, .. } => match form.filled(&typed) {
+            DialogStep::Input { form, typed, .. } => match form.parse_input(&typed) {
                 Ok(action) => self.prepare(&mut dialog, action),
-                Err(wrong) => {
-                    dialog.step = Step::Fill { form, typed, wrong };
+                Err(error) => {
+                    dialog.step = DialogStep::Input { form, typed, error };
                     None
                 }
             },
-            Step::Confirm(question) if question.yes => {
+            DialogStep::Confirm(question) if question.apply_focused => {
                 let request = match question.plan {
-                    Some(plan) => Request::Apply(plan),
-                    None => Request::Do(question.action.clone()),
+                    Some(plan) => AdminRequest::Apply(plan),
+                    None => AdminRequest::Perform(question.action.clone()),
                 };
-                dialog.step = Step::Wait { action: question.action, doing: true };
+                dialog.step = DialogStep::Wait { action: question.action, applying: true };
                 Some(request)
             }
-            Step::Wait { .. } => None,
-            Step::Confirm(_) | Step::Told { .. } => return Effect::None,
+            DialogStep::Wait { .. } => None,
+            DialogStep::Confirm(_) | DialogStep::Finished { .. } => return Effect::None,
         };
-        dialog.from = 0;
+        dialog.scroll_offset = 0;
         let effect = match request {
             Some(request) => {
                 self.requests += 1;
-                dialog.asked = self.requests;
-                Effect::Ask(self.requests, request)
+                dialog.request_id = self.requests;
+                Effect::Send(self.requests, request)
             }
             None => Effect::None,
         };
@@ -226,58 +233,75 @@ impl App {
     }
 
     /// Requests a plan, or goes straight to confirmation if the action needs none.
-    fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<Request> {
-        if let AdminAction::Change(wanted) = &action {
-            let request = Request::Plan(wanted.clone());
-            dialog.step = Step::Wait { action, doing: false };
+    fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<AdminRequest> {
+        if let AdminAction::Change(change) = &action {
+            let request = AdminRequest::Plan(change.clone());
+            dialog.step = DialogStep::Wait { action, applying: false };
             return Some(request);
         }
-        dialog.step = self.question(action, None, false);
+        dialog.step = self.confirmation_step(action, None, false);
         None
     }
 
     /// Builds the confirmation step, with the focus on Cancel. For a protected profile, the user
     /// must type the profile name. If the plan loses data, the user must type the name of the
     /// affected node or keyspace.
-    fn question(&self, action: AdminAction, plan: Option<Box<Plan>>, anew: bool) -> Step {
-        let protected = match &self.rights {
-            Rights::Admin { protected, .. } => protected.clone(),
+    fn confirmation_step(
+        &self,
+        action: AdminAction,
+        plan: Option<Box<Plan>>,
+        replanned: bool,
+    ) -> DialogStep {
+        let protected = match &self.permissions {
+            Permissions::Admin { protected, .. } => protected.clone(),
             _ => None,
         };
         let loses = plan.as_ref().is_some_and(|plan| !plan.forces.is_empty());
-        let lost = loses.then(|| match action.whom() {
+        let lost = loses.then(|| match action.target() {
             "" => "lose data".to_owned(),
             name => name.to_owned(),
         });
         let name = protected.into_iter().chain(lost).collect::<Vec<_>>().join(" ");
         let typed = String::new();
-        Step::Confirm(Question { action, plan, anew, name, typed, yes: false })
+        DialogStep::Confirm(Confirmation {
+            action,
+            plan,
+            replanned,
+            required_text: name,
+            typed,
+            apply_focused: false,
+        })
     }
 
     /// Handles the response to the request with ID `number`.
-    pub(super) fn answered(&mut self, number: u64, answer: Answer) {
-        let waiting = self
-            .dialog
-            .take_if(|dialog| dialog.asked == number && matches!(dialog.step, Step::Wait { .. }));
+    pub(super) fn handle_response(&mut self, number: u64, answer: AdminResponse) {
+        let waiting = self.dialog.take_if(|dialog| {
+            dialog.request_id == number && matches!(dialog.step, DialogStep::Wait { .. })
+        });
         let Some(mut dialog) = waiting else {
             // Report the outcome even if the user has closed the dialog.
             match answer {
-                Answer::Done(what) => self.tell(what),
-                Answer::Failed(said) => self.tell(said.join("; ")),
-                Answer::Planned(_) | Answer::Stale(_) => {}
+                AdminResponse::Done(what) => self.show_notice(what),
+                AdminResponse::Failed(messages) => self.show_notice(messages.join("; ")),
+                AdminResponse::Planned(_) | AdminResponse::Stale(_) => {}
             }
             return;
         };
-        let Step::Wait { action, .. } = dialog.step else { return };
+        let DialogStep::Wait { action, .. } = dialog.step else { return };
         dialog.step = match answer {
-            Answer::Planned(plan) | Answer::Stale(plan) if plan.lines.is_empty() => {
-                let said = vec!["nothing to change: the cluster is already in the requested state".into()];
-                Step::Told { action, said, well: true }
+            AdminResponse::Planned(plan) | AdminResponse::Stale(plan) if plan.lines.is_empty() => {
+                let messages =
+                    vec!["nothing to change: the cluster is already in the requested state".into()];
+                DialogStep::Finished { action, messages, succeeded: true }
             }
-            Answer::Planned(plan) => self.question(action, Some(plan), false),
-            Answer::Stale(plan) => self.question(action, Some(plan), true),
-            Answer::Done(what) => Step::Told { action, said: vec![what], well: true },
-            Answer::Failed(said) => Step::Told { action, said, well: false },
+            AdminResponse::Planned(plan) => self.confirmation_step(action, Some(plan), false),
+            AdminResponse::Stale(plan) => self.confirmation_step(action, Some(plan), true),
+            AdminResponse::Done(what) => {
+                DialogStep::Finished { action, messages: vec![what], succeeded: true }
+            }
+            AdminResponse::Failed(messages) => {
+                DialogStep::Finished { action, messages, succeeded: false }
+            }
         };
         self.dialog = Some(dialog);
     }

@@ -1,65 +1,67 @@
 //! Applies feed events to the dashboard state.
 
-use super::{App, Attempt, Link};
-use crate::event::Feed;
-use crate::state::{Cluster, Past};
+use super::{App, ConnectAttempt, ConnectionState};
+use crate::event::FeedEvent;
+use crate::state::{Cluster, SampleHistory};
 
 impl App {
-    pub(super) fn feed(&mut self, feed: Feed) {
+    pub(super) fn handle_feed_event(&mut self, feed: FeedEvent) {
         match feed {
-            Feed::Trying { endpoint, position, total } => {
-                self.attempt = Some(Attempt { endpoint, position, total });
+            FeedEvent::Trying { endpoint, position, total } => {
+                self.attempt = Some(ConnectAttempt { endpoint, position, total });
             }
-            Feed::Failed { endpoint, why } => self.failure = Some((endpoint, why)),
-            Feed::Exhausted => self.attempt = None,
-            Feed::Lost { endpoint, why } => self.link = Link::Lost { endpoint, why },
-            Feed::Partitions(reply) => {
+            FeedEvent::Failed { endpoint, reason: why } => self.failure = Some((endpoint, why)),
+            FeedEvent::Exhausted => self.attempt = None,
+            FeedEvent::Lost { endpoint, reason: why } => {
+                self.connection = ConnectionState::Lost { endpoint, reason: why }
+            }
+            FeedEvent::Partitions(reply) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_partitions(*reply, self.now);
+                    cluster.set_partitions(*reply, self.now);
                 }
             }
-            Feed::Repair(reply) => {
+            FeedEvent::Repair(reply) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_repair(*reply, self.now);
+                    cluster.set_repair(*reply, self.now);
                 }
             }
-            Feed::Safety(reply) => {
+            FeedEvent::Safety(reply) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_safety(*reply, self.now);
+                    cluster.set_safety(*reply, self.now);
                 }
             }
-            Feed::Events(reply) => {
+            FeedEvent::Events(reply) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.log.take_all(*reply);
+                    cluster.log.add_reply(*reply);
                 }
             }
-            Feed::Meanings(meanings) => {
+            FeedEvent::QuorumOptions(meanings) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_meanings(meanings, self.now);
+                    cluster.set_quorum_options(meanings, self.now);
                 }
             }
-            Feed::Layout(view) => {
+            FeedEvent::Layout(view) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_layout(&view);
+                    cluster.set_layout(&view);
                 }
             }
-            Feed::Ops(reply) => {
+            FeedEvent::Ops(reply) => {
                 if let Some(cluster) = &mut self.live {
-                    cluster.take_ops(*reply, self.now);
+                    cluster.set_ops(*reply, self.now);
                 }
             }
-            Feed::Sample(mut view) => {
-                self.link = Link::Live;
+            FeedEvent::Sample(mut view) => {
+                self.connection = ConnectionState::Live;
                 self.samples += 1;
                 if self.live.as_ref().is_some_and(|live| live.view.id != view.id) {
-                    self.past = Past::default(); // The history belongs to another cluster.
+                    self.past = SampleHistory::default(); // The history belongs to another cluster.
                 }
-                self.past.take(&mut view, self.now);
+                self.past.record(&mut view, self.now);
                 match &mut self.live {
-                    Some(cluster) => cluster.sample(*view, self.now, self.interval),
+                    Some(cluster) => cluster.apply_sample(*view, self.now, self.interval),
                     None => self.live = Some(Cluster::new(*view, self.now)),
                 }
-                self.arrange();
+                self.update_order();
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Filtering and ordering of the displayed nodes.
 
 use super::{App, Screen};
-use crate::state::{Cluster, Filter, Level, Node, Sort, Uid};
+use crate::state::{Cluster, Filter, Node, Severity, SortColumn, Uid};
 use proto::natural;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -9,65 +9,67 @@ use std::collections::BTreeSet;
 impl App {
     /// Shows only the nodes that match the filter expression `text`.
     pub(super) fn set_filter(&mut self, text: &str) {
-        self.filter = Filter::of(text);
+        self.filter = Filter::parse(text);
         // Clear the selection if the new filter hides the selected node.
-        let hidden = self.node().is_some_and(|node| !self.passes(node));
+        let hidden = self.node().is_some_and(|node| !self.matches_filter(node));
         if hidden && self.screen != Screen::Node {
             self.selected = None;
         }
-        self.sort_anew();
+        self.reset_order();
     }
 
     /// Returns whether a node matches the filter.
-    pub fn passes(&self, node: &Node) -> bool {
+    pub fn matches_filter(&self, node: &Node) -> bool {
         let now = self.cluster().map_or(0, |cluster| cluster.view.observed_at_ms);
-        self.filter.is_empty() || self.filter.holds(&node.haystack(), |name| node.number(name, now))
+        self.filter.is_empty()
+            || self.filter.matches(&node.search_text(), |name| node.numeric_field(name, now))
     }
 
-    pub(super) fn sort_by(&mut self, sort: Option<Sort>, reversed: bool) {
+    pub(super) fn sort_by(&mut self, sort: Option<SortColumn>, reversed: bool) {
         (self.sort, self.reversed) = (sort, reversed);
-        self.sort_anew();
+        self.reset_order();
     }
 
     /// Cycles to the next sort column, and after the last one to the view's default order.
-    pub(super) fn sort_by_next(&mut self) {
+    pub(super) fn sort_by_next_column(&mut self) {
         let next = match self.sort {
-            None => Some(Sort::ALL[0]),
+            None => Some(SortColumn::ALL[0]),
             Some(sort) => {
-                let place = Sort::ALL.iter().position(|it| *it == sort);
-                place.and_then(|place| Sort::ALL.get(place + 1)).copied()
+                let place = SortColumn::ALL.iter().position(|it| *it == sort);
+                place.and_then(|place| SortColumn::ALL.get(place + 1)).copied()
             }
         };
         self.sort_by(next, false);
     }
 
     /// Selects the next unhealthy node, wrapping around at the end of the list.
-    pub(super) fn next_problem(&mut self) {
+    pub(super) fn select_next_problem(&mut self) {
         let nodes = self.nodes();
         let here = self.selected_row().map_or(0, |row| row + 1);
         let next = nodes.iter().cycle().skip(here).take(nodes.len());
-        let uid = next.filter(|node| node.level() > Level::Ok).map(|node| node.uid.clone()).next();
+        let uid =
+            next.filter(|node| node.severity() > Severity::Ok).map(|node| node.uid.clone()).next();
         if uid.is_some() {
             self.select(uid);
         }
     }
 
     /// Re-sorts the nodes for the current screen, even if a node is selected.
-    pub(super) fn sort_anew(&mut self) {
+    pub(super) fn reset_order(&mut self) {
         self.order.clear();
-        self.arrange();
+        self.update_order();
     }
 
     /// Sorts and filters the nodes. While a node is selected, rows keep their positions and new
     /// nodes are appended.
-    pub(super) fn arrange(&mut self) {
+    pub(super) fn update_order(&mut self) {
         let Some(cluster) = self.cluster() else { return };
         let known: BTreeSet<&Uid> = cluster.nodes.iter().map(|node| &node.uid).collect();
         let gone = self.selected.as_ref().is_some_and(|uid| !known.contains(uid));
         let selected = self.selected.as_ref().filter(|_| !gone);
         // The selected node stays visible even if it no longer matches the filter.
-        let shown = |node: &&Node| selected == Some(&node.uid) || self.passes(node);
-        let sorted = self.sorted(cluster).into_iter().filter(shown);
+        let shown = |node: &&Node| selected == Some(&node.uid) || self.matches_filter(node);
+        let sorted = self.sorted_nodes(cluster).into_iter().filter(shown);
         let sorted: Vec<Uid> = sorted.map(|node| node.uid.clone()).collect();
         let order = if selected.is_none() {
             sorted
@@ -83,28 +85,28 @@ impl App {
         if gone {
             self.selected = None;
             if self.screen == Screen::Node {
-                self.screen = self.behind;
+                self.screen = self.previous_screen;
             }
         }
     }
 
     /// Returns the nodes sorted by the chosen column. By default, the view determines whether
     /// unhealthy, lagging or unbalanced nodes come first. Ties are broken by name.
-    fn sorted<'a>(&self, cluster: &'a Cluster) -> Vec<&'a Node> {
+    fn sorted_nodes<'a>(&self, cluster: &'a Cluster) -> Vec<&'a Node> {
         let now = cluster.view.observed_at_ms;
-        let order_of = if self.screen == Screen::Node { self.behind } else { self.screen };
-        let badness = |node: &Node| match order_of {
-            Screen::Lag => node.lag().badness(now),
-            Screen::Ring => node.unfairness(),
+        let order_of = if self.screen == Screen::Node { self.previous_screen } else { self.screen };
+        let priority = |node: &Node| match order_of {
+            Screen::Lag => node.lag().rank(now),
+            Screen::Ring => node.imbalance_rank(),
             // Do not sort by latency: it changes constantly, and the rows would keep moving.
             Screen::Requests => (u8::from(node.is_failing()), 0),
-            _ => (node.level() as u8, 0),
+            _ => (node.severity() as u8, 0),
         };
-        let by_name = |a: &Node, b: &Node| natural::order(&a.seen.name, &b.seen.name);
+        let by_name = |a: &Node, b: &Node| natural::order(&a.view.name, &b.view.name);
         let compare = |a: &Node, b: &Node| -> Ordering {
             let by = match self.sort {
                 Some(sort) => sort.compare(a, b, now),
-                None => Reverse(badness(a)).cmp(&Reverse(badness(b))),
+                None => Reverse(priority(a)).cmp(&Reverse(priority(b))),
             };
             by.then_with(|| by_name(a, b))
         };

@@ -4,7 +4,7 @@ use super::{App, HELP_SCROLL_MAX, Screen};
 use crate::state::Uid;
 
 impl App {
-    pub(super) fn step(&mut self, by: isize) {
+    pub(super) fn move_cursor(&mut self, by: isize) {
         if let Some(line) = &mut self.help {
             let to = (*line as isize).saturating_add(by);
             *line = to.clamp(0, HELP_SCROLL_MAX as isize) as u16;
@@ -15,17 +15,19 @@ impl App {
             from.min(last).saturating_add_signed(by).min(last)
         };
         match self.screen {
-            Screen::Moves => self.moves_from = scrolled(self.moves_from, self.moving_pairs()),
-            Screen::Log => self.events_from = scrolled(self.events_from, self.events().len()),
+            Screen::Moves => {
+                self.moves_scroll = scrolled(self.moves_scroll, self.transfer_pair_count())
+            }
+            Screen::Log => self.log_scroll = scrolled(self.log_scroll, self.events().len()),
             Screen::Keyspaces => {
                 let row = scrolled(self.keyspace_row(), self.keyspaces().len());
                 self.keyspace = self.keyspaces().get(row).map(|name| (*name).to_owned());
             }
-            _ => self.step_node(by),
+            _ => self.move_node_selection(by),
         }
     }
 
-    fn step_node(&mut self, by: isize) {
+    fn move_node_selection(&mut self, by: isize) {
         let nodes = self.nodes();
         let Some(last) = nodes.len().checked_sub(1) else {
             return;
@@ -40,9 +42,9 @@ impl App {
     }
 
     /// Returns the number of scrollable rows in the moves view.
-    fn moving_pairs(&self) -> usize {
-        let moves = self.cluster().and_then(|cluster| cluster.moves(self.shown_now()));
-        moves.and_then(|moves| moves.under_way().next()).map_or(0, |op| op.pairs.len())
+    fn transfer_pair_count(&self) -> usize {
+        let moves = self.cluster().and_then(|cluster| cluster.operations(self.displayed_time()));
+        moves.and_then(|moves| moves.in_progress().next()).map_or(0, |op| op.pairs.len())
     }
 
     /// Returns the keyspace names.
@@ -54,8 +56,8 @@ impl App {
     /// Returns the row index of the selected keyspace.
     pub fn keyspace_row(&self) -> usize {
         let chosen = self.keyspace.as_deref();
-        let place = self.keyspaces().into_iter().position(|name| Some(name) == chosen);
-        place.unwrap_or(0)
+        let index = self.keyspaces().into_iter().position(|name| Some(name) == chosen);
+        index.unwrap_or(0)
     }
 
     /// Returns the name of the selected keyspace, or `None` if there are no keyspaces.
@@ -64,7 +66,7 @@ impl App {
     }
 
     /// Opens the node detail view and remembers the screen to return to.
-    pub(super) fn open(&mut self) {
+    pub(super) fn open_node(&mut self) {
         let elsewhere = [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log];
         if self.help.is_some() || elsewhere.contains(&self.screen) {
             return;
@@ -74,13 +76,13 @@ impl App {
             self.select(first);
         }
         if self.selected.is_some() {
-            self.behind = self.screen;
+            self.previous_screen = self.screen;
             self.screen = Screen::Node;
         }
     }
 
     pub(super) fn select(&mut self, uid: Option<Uid>) {
         self.selected = uid;
-        self.arrange();
+        self.update_order();
     }
 }

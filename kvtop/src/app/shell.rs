@@ -1,6 +1,6 @@
 //! The `:` prompt for running kvctl commands, and the pane that shows their output.
 
-use super::{App, Effect, Rights};
+use super::{App, Effect, Permissions};
 use crate::keymap::{Action, Edit};
 use crate::kvctl;
 use proto::shell::quoted;
@@ -14,7 +14,7 @@ const HISTORY_MAX: usize = 100;
 const LINES_MAX: usize = 5_000;
 
 /// Number of columns per horizontal scroll step.
-const SIDESTEP: usize = 16;
+const HORIZONTAL_STEP: usize = 16;
 
 /// The state of the command prompt and its output pane.
 #[derive(Clone, Debug, Default)]
@@ -26,43 +26,43 @@ pub struct Shell {
     /// Previously run commands, oldest first.
     history: Vec<String>,
     /// Index of the recalled history entry. Equal to the history length if none is recalled.
-    looked_at: usize,
+    history_index: usize,
     /// The output pane, if it is open.
-    pub output: Option<Output>,
+    pub output: Option<CommandOutput>,
     runs: u64,
 }
 
 /// The output of a kvctl command.
 #[derive(Clone, Debug, Default)]
-pub struct Output {
+pub struct CommandOutput {
     /// The command line as typed, prefixed with `kvctl`.
     pub command: String,
     pub lines: VecDeque<String>,
-    pub place: Place,
+    pub scroll: ScrollPosition,
     /// Horizontal scroll offset, in columns.
     pub column: usize,
     /// A description of the exit status, or `None` while the command is running.
-    pub end: Option<String>,
+    pub exit_status: Option<String>,
     run: u64,
 }
 
 /// The vertical scroll position, anchored to the end of the output that the user last jumped to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ScrollPosition {
     /// The number of lines above the visible area.
     Top(usize),
     /// The number of lines below the visible area. It stays constant as new lines arrive.
     End(usize),
 }
 
-impl Default for Place {
+impl Default for ScrollPosition {
     fn default() -> Self {
         Self::Top(0)
     }
 }
 
-impl Place {
-    fn moved(self, by: isize, lines: usize) -> Self {
+impl ScrollPosition {
+    fn scrolled_by(self, by: isize, lines: usize) -> Self {
         let last = lines.saturating_sub(1);
         match self {
             Self::Top(above) => Self::Top(above.saturating_add_signed(by).min(last)),
@@ -71,7 +71,7 @@ impl Place {
     }
 
     /// Returns the index of the first visible line, given that `room` lines fit on screen.
-    pub fn first(self, lines: usize, room: usize) -> usize {
+    pub fn first_visible_line(self, lines: usize, room: usize) -> usize {
         match self {
             Self::Top(above) => above.min(lines.saturating_sub(1)),
             Self::End(below) => lines.saturating_sub(below).saturating_sub(room),
@@ -85,7 +85,7 @@ impl App {
         self.help = None;
         self.shell.line = Some(String::new());
         self.shell.candidates.clear();
-        self.shell.looked_at = self.shell.history.len();
+        self.shell.history_index = self.shell.history.len();
     }
 
     /// Handles a key press at the command prompt.
@@ -94,21 +94,21 @@ impl App {
         let Some(line) = &mut shell.line else { return Effect::None };
         let candidates = std::mem::take(&mut shell.candidates);
         match edit {
-            Edit::Drop => shell.line = None,
-            Edit::Keep => {
+            Edit::Cancel => shell.line = None,
+            Edit::Submit => {
                 let line = std::mem::take(line);
                 shell.line = None;
                 return self.run(line.trim());
             }
             Edit::Previous | Edit::Next => {
                 let by = if edit == Edit::Previous { -1 } else { 1 };
-                shell.looked_at =
-                    shell.looked_at.saturating_add_signed(by).min(shell.history.len());
-                *line = shell.history.get(shell.looked_at).cloned().unwrap_or_default();
+                shell.history_index =
+                    shell.history_index.saturating_add_signed(by).min(shell.history.len());
+                *line = shell.history.get(shell.history_index).cloned().unwrap_or_default();
             }
             Edit::Complete => {
                 shell.candidates = candidates;
-                return unfinished(line).map_or(Effect::None, Effect::Complete);
+                return split_partial_line(line).map_or(Effect::None, Effect::Complete);
             }
             edit => edit.apply(line),
         }
@@ -116,10 +116,10 @@ impl App {
     }
 
     /// Applies the completion candidates for the last of `words`.
-    pub(super) fn completed(&mut self, words: &[String], candidates: Vec<String>) {
+    pub(super) fn apply_completions(&mut self, words: &[String], candidates: Vec<String>) {
         let shell = &mut self.shell;
         let Some(line) = shell.line.as_mut() else { return };
-        if unfinished(line).as_deref() != Some(words) {
+        if split_partial_line(line).as_deref() != Some(words) {
             return; // The user has edited the line in the meantime.
         }
         let typed = words.last().map_or("", String::as_str);
@@ -154,22 +154,24 @@ impl App {
         }
         shell.runs += 1;
         let run = shell.runs;
-        let mut output = Output { command: ["kvctl", line].join(" "), run, ..Output::default() };
+        let mut output =
+            CommandOutput { command: ["kvctl", line].join(" "), run, ..CommandOutput::default() };
         let words = match kvctl::words(line) {
-            Ok(words) => refusal(&self.rights, &words).map_or(Ok(words), Err),
+            Ok(words) => rejection_message(&self.permissions, &words).map_or(Ok(words), Err),
             Err(why) => Err(vec![format!("invalid command line: {why}")]),
         };
         let effect = match words {
             Ok(words) => {
-                let goes_on = |word: &String| word == "--follow" || word.starts_with("--watch");
-                if words.iter().any(goes_on) {
-                    output.place = Place::End(0);
+                let is_streaming_flag =
+                    |word: &String| word == "--follow" || word.starts_with("--watch");
+                if words.iter().any(is_streaming_flag) {
+                    output.scroll = ScrollPosition::End(0);
                 }
                 Effect::Run(run, words)
             }
             Err(why) => {
                 output.lines = why.into();
-                output.end = Some("not run".into());
+                output.exit_status = Some("not run".into());
                 Effect::Stop
             }
         };
@@ -178,24 +180,28 @@ impl App {
     }
 
     /// Handles a key press in the output pane. Drops `output` if the key closes the pane.
-    pub(super) fn in_output(&mut self, mut output: Output, action: Action) -> Effect {
+    pub(super) fn handle_output_key(
+        &mut self,
+        mut output: CommandOutput,
+        action: Action,
+    ) -> Effect {
         let lines = output.lines.len();
-        let scrolled = |by| output.place.moved(by, lines);
+        let scrolled = |by| output.scroll.scrolled_by(by, lines);
         match action {
             Action::Quit => return Effect::Quit,
-            Action::Release => return Effect::Stop,
-            Action::Down => output.place = scrolled(1),
-            Action::Up => output.place = scrolled(-1),
-            Action::PageDown => output.place = scrolled(super::PAGE),
-            Action::PageUp => output.place = scrolled(-super::PAGE),
-            Action::First => output.place = Place::Top(0),
-            Action::Last => output.place = Place::End(0),
+            Action::Escape => return Effect::Stop,
+            Action::Down => output.scroll = scrolled(1),
+            Action::Up => output.scroll = scrolled(-1),
+            Action::PageDown => output.scroll = scrolled(super::PAGE_ROWS),
+            Action::PageUp => output.scroll = scrolled(-super::PAGE_ROWS),
+            Action::First => output.scroll = ScrollPosition::Top(0),
+            Action::Last => output.scroll = ScrollPosition::End(0),
             Action::Right => {
                 let widest = output.lines.iter().map(|line| line.chars().count()).max();
                 let most = widest.unwrap_or(0).saturating_sub(1);
-                output.column = (output.column + SIDESTEP).min(most);
+                output.column = (output.column + HORIZONTAL_STEP).min(most);
             }
-            Action::Left => output.column = output.column.saturating_sub(SIDESTEP),
+            Action::Left => output.column = output.column.saturating_sub(HORIZONTAL_STEP),
             Action::Copy => {
                 let command = output.command.clone();
                 self.shell.output = Some(output);
@@ -212,40 +218,40 @@ impl App {
     }
 
     /// Appends output lines from the command with ID `run`.
-    pub(super) fn printed(&mut self, run: u64, lines: Vec<String>) {
+    pub(super) fn append_output(&mut self, run: u64, lines: Vec<String>) {
         if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
             output.lines.extend(lines);
             let over = output.lines.len().saturating_sub(LINES_MAX);
             output.lines.drain(..over);
-            if let Place::Top(above) = &mut output.place {
+            if let ScrollPosition::Top(above) = &mut output.scroll {
                 *above = above.saturating_sub(over);
             }
         }
     }
 
     /// Records the exit status of the command with ID `run`.
-    pub(super) fn ended(&mut self, run: u64, how: String) {
+    pub(super) fn record_exit(&mut self, run: u64, status: String) {
         if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
-            output.end = Some(how);
+            output.exit_status = Some(status);
         }
     }
 
     /// Returns the addresses that kvctl should try, with nodes that are up first.
     pub fn addresses(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
-        let mut nodes: Vec<_> = nodes.filter(|node| !node.seen.address.is_empty()).collect();
+        let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
         proto::sort::by_key(&mut nodes, |node| {
-            (node.state() != proto::v1::NodeState::Up, !node.viewpoint)
+            (node.state() != proto::v1::NodeState::Up, !node.is_connected)
         });
-        nodes.into_iter().map(|node| node.seen.address.clone()).collect()
+        nodes.into_iter().map(|node| node.view.address.clone()).collect()
     }
 }
 
 /// Returns the error message for a command that may not be run, or `None` if it is allowed.
-fn refusal(rights: &Rights, words: &[String]) -> Option<Vec<String>> {
+fn rejection_message(rights: &Permissions, words: &[String]) -> Option<Vec<String>> {
     let lines = |lines: [&str; 3]| Some(lines.map(str::to_owned).to_vec());
     match rights {
-        Rights::None => lines([
+        Permissions::None => lines([
             "cannot run commands while replaying a recording: there is no cluster",
             "state  nothing was run",
             "try    the same command in a shell",
@@ -256,7 +262,7 @@ fn refusal(rights: &Rights, words: &[String]) -> Option<Vec<String>> {
             "state  nothing was run",
             "try    the same command in a shell",
         ]),
-        Rights::Read if !kvctl::only_reads(words) => lines([
+        Permissions::Read if !kvctl::is_read_only(words) => lines([
             "this command may change the cluster, and kvtop is read-only",
             "state  nothing was run, nothing was changed",
             "try    the same command in a shell, or restart kvtop with --admin",
@@ -266,7 +272,7 @@ fn refusal(rights: &Rights, words: &[String]) -> Option<Vec<String>> {
 }
 
 /// Splits a partially typed line into words. The last word is empty if the line ends in a space.
-fn unfinished(line: &str) -> Option<Vec<String>> {
+fn split_partial_line(line: &str) -> Option<Vec<String>> {
     let mut words = kvctl::words(line).ok()?;
     if line.is_empty() || line.ends_with(' ') {
         words.push(String::new());

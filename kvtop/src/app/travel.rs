@@ -30,21 +30,21 @@ impl App {
 
     /// Returns the time range to highlight in charts: the range being dragged over, otherwise the
     /// displayed time.
-    pub fn marked(&self, cluster: &Cluster) -> (Millis, Millis) {
+    pub fn highlighted_range(&self, cluster: &Cluster) -> (Millis, Millis) {
         let moment = cluster.received_at;
         self.dragged.map_or((moment, moment), |(a, b)| (a.min(b), a.max(b)))
     }
 
     /// Leaves the zoomed range if there is one, otherwise cycles to the next chart span.
-    pub(super) fn widen(&mut self) {
+    pub(super) fn cycle_span(&mut self) {
         if self.range.take().is_none() {
             self.span = (self.span + 1) % SPANS.len();
         }
     }
 
     /// Jumps to a clicked time. Except in the log view, the click may also start a range selection.
-    pub(super) fn point_at(&mut self, moment: Millis) {
-        self.travel_to(moment);
+    pub(super) fn click_time(&mut self, moment: Millis) {
+        self.jump_to(moment);
         self.dragged = (self.screen != Screen::Log).then_some((moment, moment));
     }
 
@@ -56,53 +56,53 @@ impl App {
     }
 
     /// Ends a drag: zooms the charts to the selected range and shows the cluster as of its end.
-    pub(super) fn drop_range(&mut self) {
+    pub(super) fn finish_drag(&mut self) {
         let Some((a, b)) = self.dragged.take().filter(|(a, b)| a.abs_diff(*b) >= RANGE_MIN) else {
             return;
         };
-        self.travel_to(a.max(b));
-        self.range = self.held.is_some().then_some((a.min(b), a.max(b)));
+        self.jump_to(a.max(b));
+        self.range = self.frozen.is_some().then_some((a.min(b), a.max(b)));
     }
 
     /// Pauses the display, or resumes live updates if it is paused.
-    pub(super) fn pause(&mut self) {
+    pub(super) fn toggle_pause(&mut self) {
         self.range = None;
-        self.held = match self.held.take() {
+        self.frozen = match self.frozen.take() {
             Some(_) => None,
             None => self.live.clone().map(|cluster| (cluster, self.now)),
         };
-        self.arrange();
+        self.update_order();
     }
 
-    pub(super) fn travel_back(&mut self) {
-        self.travel_to(self.moment_shown().saturating_sub(STEP));
+    pub(super) fn step_back(&mut self) {
+        self.jump_to(self.displayed_sample_time().saturating_sub(STEP));
     }
 
     /// Steps forward in time, and resumes live updates on reaching the present.
-    pub(super) fn travel_forward(&mut self) {
-        let then = self.moment_shown() + STEP;
+    pub(super) fn step_forward(&mut self) {
+        let then = self.displayed_sample_time() + STEP;
         let last = self.live.as_ref().map_or(0, |cluster| cluster.received_at);
-        if self.held.is_none() || then >= last {
-            (self.held, self.range) = (None, None);
-            self.arrange();
+        if self.frozen.is_none() || then >= last {
+            (self.frozen, self.range) = (None, None);
+            self.update_order();
         } else {
-            self.travel_to(then);
+            self.jump_to(then);
         }
     }
 
     /// Shows the cluster as of `then`, using the closest retained sample.
-    pub(super) fn travel_to(&mut self, then: Millis) {
+    pub(super) fn jump_to(&mut self, then: Millis) {
         let Some(live) = &self.live else { return };
-        let moment = self.past.moment(then);
-        let cluster = moment.and_then(|moment| Some((self.past.cluster(moment, live)?, moment)));
+        let moment = self.past.sample_time_at(then);
+        let cluster = moment.and_then(|moment| Some((self.past.cluster_at(moment, live)?, moment)));
         if cluster.is_some() {
-            self.held = cluster;
-            self.arrange();
+            self.frozen = cluster;
+            self.update_order();
         }
     }
 
-    fn moment_shown(&self) -> Millis {
+    fn displayed_sample_time(&self) -> Millis {
         let live = self.live.as_ref().map_or(self.now, |cluster| cluster.received_at);
-        self.held.as_ref().map_or(live, |(cluster, _)| cluster.received_at)
+        self.frozen.as_ref().map_or(live, |(cluster, _)| cluster.received_at)
     }
 }

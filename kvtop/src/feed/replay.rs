@@ -1,9 +1,9 @@
 //! Replays a recording in place of the network feed.
 
-use super::Handle;
+use super::FeedHandle;
 use crate::event::Event;
-use crate::record::Recording;
-use crate::state::{Millis, Wanted};
+use crate::record::RecordingReader;
+use crate::state::{DetailQuery, Millis};
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::Path;
@@ -13,22 +13,22 @@ use tokio::sync::{mpsc, watch};
 
 /// Maps wall-clock time to recording time, which runs `speed` times as fast.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
-    begun: Instant,
+pub struct ReplayClock {
+    started_at: Instant,
     first: Millis,
     speed: f64,
 }
 
-impl Clock {
+impl ReplayClock {
     /// Returns the recording time that corresponds to `at`.
     pub fn now(&self, at: Instant) -> Millis {
-        let passed = at.saturating_duration_since(self.begun).mul_f64(self.speed);
+        let passed = at.saturating_duration_since(self.started_at).mul_f64(self.speed);
         self.first.saturating_add(passed.as_millis() as Millis)
     }
 
-    fn until(&self, then: Millis) -> Duration {
+    fn delay_until(&self, then: Millis) -> Duration {
         let wait = Duration::from_millis(then.saturating_sub(self.first)).div_f64(self.speed);
-        (self.begun + wait).saturating_duration_since(Instant::now())
+        (self.started_at + wait).saturating_duration_since(Instant::now())
     }
 }
 
@@ -37,19 +37,19 @@ impl Clock {
 /// # Errors
 ///
 /// Fails if the file cannot be read, is not a recording, or is empty.
-pub fn replay(path: &Path, speed: f64) -> io::Result<(Handle, Clock)> {
-    let mut recording = Recording::new(BufReader::new(File::open(path)?))?;
+pub fn replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayClock)> {
+    let mut recording = RecordingReader::new(BufReader::new(File::open(path)?))?;
     let Some(first) = recording.read()? else {
         return Err(io::Error::other("the recording is empty"));
     };
-    let clock = Clock { begun: Instant::now(), first: first.0, speed };
+    let clock = ReplayClock { started_at: Instant::now(), first: first.0, speed };
     let (sender, events) = mpsc::channel(super::EVENTS_MAX);
     let answers = sender.downgrade();
     // Use a thread, because file reads block and playback mostly sleeps.
     thread::spawn(move || {
         let mut next = Some(first);
         while let Some((at, feed)) = next {
-            thread::sleep(clock.until(at));
+            thread::sleep(clock.delay_until(at));
             if sender.blocking_send(Event::Replayed(feed, at)).is_err() {
                 return; // The dashboard has exited.
             }
@@ -61,12 +61,12 @@ pub fn replay(path: &Path, speed: f64) -> io::Result<(Handle, Clock)> {
             thread::sleep(Duration::from_millis(100));
         }
     });
-    let handle = Handle {
+    let handle = FeedHandle {
         events,
         interval: watch::channel(0).0,
-        wanted: watch::channel(Wanted::default()).0,
+        details: watch::channel(DetailQuery::default()).0,
         node: watch::channel(None).1,
-        answers,
+        responses: answers,
     };
     Ok((handle, clock))
 }

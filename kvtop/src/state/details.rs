@@ -1,7 +1,7 @@
 //! Details that are fetched only while a view needs them, such as partitions, anti-entropy status,
 //! the layout and operations.
 
-use super::{Cluster, Lag, Meanings, Millis, Moves, Ring};
+use super::{Cluster, Lag, Millis, Operations, QuorumOptions, Ring};
 use proto::v1::{NodeSafety, PairView, PartitionView, PartitionsReply, RepairReply, SafetyReply};
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ const AGE_MAX: Millis = 10_000;
 
 /// The details that a view needs in addition to cluster samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DetailQuery {
     pub partitions: bool,
     pub repair: bool,
     pub layout: bool,
@@ -21,9 +21,9 @@ pub struct Wanted {
     pub keyspace: Option<String>,
 }
 
-impl Wanted {
+impl DetailQuery {
     /// Returns whether any detail is requested.
-    pub fn some(&self) -> bool {
+    pub fn is_any_requested(&self) -> bool {
         *self != Self::default()
     }
 }
@@ -35,15 +35,15 @@ pub(super) struct Details {
     pub(super) partitions: Option<((PartitionsReply, Vec<Lag>), Millis)>,
     pub(super) repair: Option<(RepairReply, Millis)>,
     pub(super) ring: Option<Ring>,
-    pub(super) moves: Option<(Moves, Millis)>,
-    pub(super) meanings: Option<(Meanings, Millis)>,
+    pub(super) moves: Option<(Operations, Millis)>,
+    pub(super) quorum_options: Option<(QuorumOptions, Millis)>,
     /// Whether each node is safe to stop, keyed by node name.
     safety: Option<(BTreeMap<String, NodeSafety>, Millis)>,
 }
 
 impl Cluster {
     /// Stores the replica status of all partitions.
-    pub fn take_partitions(&mut self, reply: PartitionsReply, now: Millis) {
+    pub fn set_partitions(&mut self, reply: PartitionsReply, now: Millis) {
         // Compute the lags once per response. A large cluster has 100,000 replicas, too many to
         // scan in every frame.
         let lags = worst_lags(&reply, reply.observed_at_ms);
@@ -51,55 +51,55 @@ impl Cluster {
     }
 
     /// Stores the anti-entropy status.
-    pub fn take_repair(&mut self, reply: RepairReply, now: Millis) {
+    pub fn set_repair(&mut self, reply: RepairReply, now: Millis) {
         self.details.repair = Some((reply, now));
     }
 
     /// Stores which nodes are safe to stop.
-    pub fn take_safety(&mut self, reply: SafetyReply, now: Millis) {
+    pub fn set_safety(&mut self, reply: SafetyReply, now: Millis) {
         let nodes = reply.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
         self.details.safety = Some((nodes, now));
     }
 
     /// Returns the effect on requests of stopping a node, unless the data is missing or stale.
     pub fn safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
-        fresh(self.details.safety.as_ref(), now)?.get(name)
+        if_fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
     /// Returns whether fresh safe-to-stop data is available.
-    pub fn knows_safety(&self, now: Millis) -> bool {
-        fresh(self.details.safety.as_ref(), now).is_some()
+    pub fn has_safety(&self, now: Millis) -> bool {
+        if_fresh(self.details.safety.as_ref(), now).is_some()
     }
 
     /// Returns the replica status of all partitions, unless it is missing or stale.
     pub fn partitions(&self, now: Millis) -> Option<&PartitionsReply> {
-        fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
+        if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
     }
 
     /// Returns the worst lag of each partition in ring order, unless the data is missing or stale.
     pub fn partition_lags(&self, now: Millis) -> Option<&[Lag]> {
-        fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
+        if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
     }
 
     /// Returns the anti-entropy status, unless it is missing or stale.
     pub fn repair(&self, now: Millis) -> Option<&RepairReply> {
-        fresh(self.details.repair.as_ref(), now)
+        if_fresh(self.details.repair.as_ref(), now)
     }
 }
 
-pub(super) fn fresh<T>(told: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
-    told.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(told, _)| told)
+pub(super) fn if_fresh<T>(response: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
+    response.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(response, _)| response)
 }
 
 /// Returns the worst lag among a partition's replicas, and the name of that replica's node.
-pub fn worst(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
-    let lags = partition.replicas.iter().map(|it| (Lag::of_replica(it), it.node.as_str()));
-    lags.max_by_key(|(lag, _)| lag.badness(now))
+pub fn worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
+    let lags = partition.replicas.iter().map(|it| (Lag::from_replica(it), it.node.as_str()));
+    lags.max_by_key(|(lag, _)| lag.rank(now))
 }
 
 /// Returns a histogram of the partitions on `node`, indexed by the number of live replicas on other
 /// nodes. Its length is the replication factor.
-pub fn live_elsewhere(reply: &PartitionsReply, node: &str) -> Vec<usize> {
+pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     let mut count = vec![0; (reply.n as usize).clamp(1, 255)];
     for partition in &reply.partitions {
         if !partition.replicas.iter().any(|replica| replica.node == node) {
@@ -115,32 +115,36 @@ pub fn live_elsewhere(reply: &PartitionsReply, node: &str) -> Vec<usize> {
 
 /// Returns the partitions that would have fewer than `quorum` live replicas without `node`, in ring
 /// order.
-pub fn thin_without(reply: &PartitionsReply, node: &str, quorum: usize) -> Vec<u32> {
-    let thin = |partition: &&PartitionView| {
+pub fn partitions_below_quorum_without(
+    reply: &PartitionsReply,
+    node: &str,
+    quorum: usize,
+) -> Vec<u32> {
+    let is_below_quorum = |partition: &&PartitionView| {
         let holds = partition.replicas.iter().any(|replica| replica.node == node);
         let others = partition.replicas.iter().filter(|replica| replica.node != node);
         holds && others.filter(|it| it.state() == proto::v1::NodeState::Up).count() < quorum
     };
-    reply.partitions.iter().filter(thin).map(|partition| partition.partition).collect()
+    reply.partitions.iter().filter(is_below_quorum).map(|partition| partition.partition).collect()
 }
 
 /// A summary of the anti-entropy rounds of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rounds {
+pub struct RepairSummary {
     /// The distinct node pairs that are currently running a round.
     pub running: Vec<(String, String)>,
     /// Number of keys repaired in the last round of each pair. `repaired` counts all rounds.
     pub repaired_last: u64,
     pub repaired: u64,
     /// Number of completed rounds.
-    pub ended: u64,
+    pub completed: u64,
     /// The first unreachable node or failed pair, and its error.
     pub failed: Option<(String, String)>,
 }
 
-impl Rounds {
+impl RepairSummary {
     /// Summarizes an anti-entropy status reply.
-    pub fn of(reply: &RepairReply) -> Self {
+    pub fn from_reply(reply: &RepairReply) -> Self {
         let mut all = Self::default();
         for view in &reply.nodes {
             if !view.error.is_empty() {
@@ -161,18 +165,18 @@ impl Rounds {
         if pair.running && !self.running.contains(&two) {
             self.running.push(two);
         } else if !pair.error.is_empty() {
-            let whom = format!("{node}~{}", pair.peer);
-            self.failed.get_or_insert_with(|| (whom, pair.error.clone()));
+            let pair_name = format!("{node}~{}", pair.peer);
+            self.failed.get_or_insert_with(|| (pair_name, pair.error.clone()));
         }
         self.repaired_last = self.repaired_last.saturating_add(pair.repaired_last);
         self.repaired = self.repaired.saturating_add(pair.repaired);
-        self.ended = self.ended.saturating_add(pair.rounds);
+        self.completed = self.completed.saturating_add(pair.rounds);
     }
 }
 
 /// The worst lag of each partition, in ring order.
 pub fn worst_lags(reply: &PartitionsReply, now: Millis) -> Vec<Lag> {
-    let lag = |partition| worst(partition, now).map_or(Lag::Unknown, |(lag, _)| lag);
+    let lag = |partition| worst_replica_lag(partition, now).map_or(Lag::Unknown, |(lag, _)| lag);
     reply.partitions.iter().map(lag).collect()
 }
 
@@ -182,7 +186,7 @@ mod tests {
     use proto::v1::{NodeState, RepairView, ReplicaView};
 
     #[test]
-    fn copies_elsewhere_are_those_that_are_up() {
+    fn only_replicas_on_other_live_nodes_are_counted() {
         let replica = |node: &str, state: NodeState| ReplicaView {
             node: node.into(),
             state: state.into(),
@@ -195,12 +199,12 @@ mod tests {
         let (up, down) = (NodeState::Up, NodeState::Down);
         let partitions = vec![partition([down, up, up]), partition([up, up, down])];
         let reply = PartitionsReply { n: 3, partitions, ..Default::default() };
-        assert_eq!(live_elsewhere(&reply, "n1"), [0, 1, 1]);
-        assert_eq!(live_elsewhere(&reply, "n9"), [0, 0, 0]);
+        assert_eq!(count_by_other_live_replicas(&reply, "n1"), [0, 1, 1]);
+        assert_eq!(count_by_other_live_replicas(&reply, "n9"), [0, 0, 0]);
     }
 
     #[test]
-    fn a_pair_that_both_sides_tell_of_runs_once() {
+    fn round_reported_by_both_nodes_is_counted_once() {
         let pair = |peer: &str| PairView {
             peer: peer.into(),
             running: true,
@@ -215,7 +219,7 @@ mod tests {
         };
         let lost = RepairView { node: "n3".into(), error: "gone".into(), ..Default::default() };
         let reply = RepairReply { nodes: vec![view("n2", "n1"), view("n1", "n2"), lost] };
-        let rounds = Rounds::of(&reply);
+        let rounds = RepairSummary::from_reply(&reply);
         assert_eq!(rounds.running, [("n1".to_owned(), "n2".to_owned())]);
         assert_eq!((rounds.repaired, rounds.repaired_last), (8, 2));
         assert_eq!(rounds.failed, Some(("n3".into(), "gone".into())));

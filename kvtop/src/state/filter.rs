@@ -25,9 +25,9 @@ pub struct Filter {
 #[derive(Clone, Debug, PartialEq)]
 enum Term {
     /// Matches if the text contains this substring (`zone:a`, `n7`).
-    Has(String),
+    Contains(String),
     /// Matches if the text does not contain this substring (`state!=up`, `!n7`).
-    Lacks(String),
+    Excludes(String),
     Above(String, f64),
     Below(String, f64),
 }
@@ -35,9 +35,9 @@ enum Term {
 impl Filter {
     /// Parses a filter expression. Incomplete terms match everything, so that rows do not disappear
     /// while the user is typing.
-    pub fn of(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let text: String = text.chars().take(FILTER_CHARS_MAX).collect();
-        let terms = text.split_whitespace().filter_map(term).collect();
+        let terms = text.split_whitespace().filter_map(parse_term).collect();
         Self { text, terms }
     }
 
@@ -51,37 +51,37 @@ impl Filter {
 
     /// Returns whether an item matches. `text` is its searchable text, such as `node:n7 zone:a`,
     /// and `number` looks up its numeric fields by name. Unknown values match neither `>` nor `<`.
-    pub fn holds(&self, text: &str, number: impl Fn(&str) -> Option<f64>) -> bool {
+    pub fn matches(&self, text: &str, number: impl Fn(&str) -> Option<f64>) -> bool {
         let text = text.to_lowercase();
         self.terms.iter().all(|term| match term {
-            Term::Has(word) => text.contains(word),
-            Term::Lacks(word) => !text.contains(word),
+            Term::Contains(word) => text.contains(word),
+            Term::Excludes(word) => !text.contains(word),
             Term::Above(name, least) => number(name).is_some_and(|value| value > *least),
             Term::Below(name, most) => number(name).is_some_and(|value| value < *most),
         })
     }
 }
 
-fn term(word: &str) -> Option<Term> {
+fn parse_term(word: &str) -> Option<Term> {
     let lower = word.to_lowercase();
     if let Some((name, value)) = lower.split_once("!=") {
-        return (!value.is_empty()).then(|| Term::Lacks(format!("{name}:{value}")));
+        return (!value.is_empty()).then(|| Term::Excludes(format!("{name}:{value}")));
     }
     if let Some((name, value)) = word.split_once('>') {
-        return Some(Term::Above(name.to_lowercase(), value_of(value)?));
+        return Some(Term::Above(name.to_lowercase(), parse_value(value)?));
     }
     if let Some((name, value)) = word.split_once('<') {
-        return Some(Term::Below(name.to_lowercase(), value_of(value)?));
+        return Some(Term::Below(name.to_lowercase(), parse_value(value)?));
     }
     match lower.strip_prefix('!') {
         Some("") => None,
-        Some(rest) => Some(Term::Lacks(rest.to_owned())),
+        Some(rest) => Some(Term::Excludes(rest.to_owned())),
         // Treat `state!` as an incomplete `state!=up`.
-        None => Some(Term::Has(lower.trim_end_matches('!').replace('=', ":"))),
+        None => Some(Term::Contains(lower.trim_end_matches('!').replace('=', ":"))),
     }
 }
 
-fn value_of(text: &str) -> Option<f64> {
+fn parse_value(text: &str) -> Option<f64> {
     let (sign, magnitude) = text.strip_prefix('-').map_or((1.0, text), |rest| (-1.0, rest));
     if let Some(duration) = proto::duration::parse(magnitude) {
         return Some(sign * duration.as_secs_f64());
@@ -95,33 +95,40 @@ fn value_of(text: &str) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn holds(filter: &str) -> bool {
+    fn matches_sample_node(filter: &str) -> bool {
         let number = |name: &str| match name {
             "lag" => Some(12.0),
             "disk" => Some(61.0),
             _ => None,
         };
-        Filter::of(filter).holds("node:n7 zone:a state:down addr:10.0.1.7:7400", number)
+        Filter::parse(filter).matches("node:n7 zone:a state:down addr:10.0.1.7:7400", number)
     }
 
     #[test]
-    fn every_term_must_hold() {
+    fn every_term_must_match() {
         for filter in ["", "n7", "zone:a", "zone=a", "N7 DOWN", "state!=up", "!n8", "lag>10s"] {
-            assert!(holds(filter), "{filter}");
+            assert!(matches_sample_node(filter), "{filter}");
         }
         for filter in ["n8", "zone:b", "zone:a n8", "state!=down", "!n7", "lag<10s", "disk>70%"] {
-            assert!(!holds(filter), "{filter}");
+            assert!(!matches_sample_node(filter), "{filter}");
         }
-        assert!(holds("lag>10000ms disk<0.1k") && !holds("lag>1m"));
-        assert!(holds("lag<1m30s lag>-1s") && !holds("lag>1h30m") && !holds("lag<80us"));
-        assert!(!holds("get>0") && !holds("get<9"), "unknown values match no comparison");
+        assert!(matches_sample_node("lag>10000ms disk<0.1k") && !matches_sample_node("lag>1m"));
+        assert!(
+            matches_sample_node("lag<1m30s lag>-1s")
+                && !matches_sample_node("lag>1h30m")
+                && !matches_sample_node("lag<80us")
+        );
+        assert!(
+            !matches_sample_node("get>0") && !matches_sample_node("get<9"),
+            "unknown values match no comparison"
+        );
     }
 
     #[test]
-    fn what_is_half_typed_hides_nothing() {
+    fn incomplete_terms_match_everything() {
         for filter in ["zone", "zone:", "state!=", "lag>", "lag>x", "!", "state!"] {
-            assert!(holds(filter), "{filter}");
+            assert!(matches_sample_node(filter), "{filter}");
         }
-        assert_eq!(Filter::of(&"x".repeat(500)).text().len(), FILTER_CHARS_MAX);
+        assert_eq!(Filter::parse(&"x".repeat(500)).text().len(), FILTER_CHARS_MAX);
     }
 }

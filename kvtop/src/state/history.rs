@@ -1,7 +1,7 @@
 //! Cluster-wide metrics for the last 30 minutes, used for charts and latency percentiles.
 
-use super::rates::Latency;
-use super::steps::{Slices, Steps, Stretch};
+use super::rates::LatencyHistogram;
+use super::timeline::{MeasuredInterval, Slices, Timeline};
 use super::{Load, Millis, Rates};
 use proto::histogram::{BUCKETS, quantile};
 
@@ -14,11 +14,11 @@ pub struct Gauges {
     /// The highest known replica lag of any node, in milliseconds.
     pub lag: Option<f64>,
     /// Number of pending hints.
-    pub kept: Option<f64>,
+    pub hints: Option<f64>,
     /// Usage of the fullest disk, in percent.
     pub disk: Option<f64>,
     /// Transfer progress in percent, or `None` if no data is being transferred.
-    pub moved: Option<f64>,
+    pub transfer_progress: Option<f64>,
 }
 
 /// The metrics for the interval between two samples, or for several merged intervals.
@@ -27,8 +27,8 @@ pub struct Point {
     from: Millis,
     to: Millis,
     rates: Option<Rates>,
-    gets: Latency,
-    puts: Latency,
+    gets: LatencyHistogram,
+    puts: LatencyHistogram,
     gauges: Gauges,
 }
 
@@ -41,15 +41,15 @@ impl Point {
 
     /// Adds a node's load. Its latencies are added only if `is_new_report` is true, because
     /// otherwise the previous point has already counted them.
-    pub(super) fn add(&mut self, load: &Load, news: bool) {
+    pub(super) fn add(&mut self, load: &Load, is_new_report: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
-        if news {
+        if is_new_report {
             merge(&mut self.gets, &load.gets);
             merge(&mut self.puts, &load.puts);
         }
     }
 
-    pub(super) fn measure(&mut self, gauges: Gauges) {
+    pub(super) fn set_gauges(&mut self, gauges: Gauges) {
         self.gauges = gauges;
     }
 
@@ -58,7 +58,7 @@ impl Point {
     }
 }
 
-impl Stretch for Point {
+impl MeasuredInterval for Point {
     fn from(&self) -> Millis {
         self.from
     }
@@ -67,7 +67,7 @@ impl Stretch for Point {
         self.to
     }
 
-    fn join(&mut self, next: &Self) {
+    fn merge(&mut self, next: &Self) {
         let (mine, its) = (self.length(), next.length());
         self.rates = match (self.rates, next.rates) {
             (Some(a), Some(b)) => Some((a * mine + b * its) * (1.0 / (mine + its).max(1.0))),
@@ -78,9 +78,9 @@ impl Stretch for Point {
         let worst = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
         self.gauges = Gauges {
             lag: worst(self.gauges.lag, next.gauges.lag),
-            kept: worst(self.gauges.kept, next.gauges.kept),
+            hints: worst(self.gauges.hints, next.gauges.hints),
             disk: worst(self.gauges.disk, next.gauges.disk),
-            moved: worst(self.gauges.moved, next.gauges.moved),
+            transfer_progress: worst(self.gauges.transfer_progress, next.gauges.transfer_progress),
         };
         self.to = next.to;
     }
@@ -88,11 +88,11 @@ impl Stretch for Point {
 
 /// Points in chronological order. Times not covered by a point have no data.
 #[derive(Clone, Debug)]
-pub struct History(Steps<Point>);
+pub struct History(Timeline<Point>);
 
 impl Default for History {
     fn default() -> Self {
-        Self(Steps::new(FINE_SPAN))
+        Self(Timeline::new(FINE_SPAN))
     }
 }
 
@@ -102,19 +102,19 @@ impl History {
     }
 
     /// Returns the number of points that have rates.
-    pub fn known(&self) -> usize {
+    pub fn points_with_rates(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
     }
 
     /// Returns the mean rate in each slice, or `None` for slices without data.
-    pub fn rates(&self, slices: Slices, what: fn(&Rates) -> f64) -> Vec<Option<f64>> {
-        slices.edges().map(|(from, to)| self.mean(from, to, what)).collect()
+    pub fn rates(&self, slices: Slices, select: fn(&Rates) -> f64) -> Vec<Option<f64>> {
+        slices.edges().map(|(from, to)| self.mean(from, to, select)).collect()
     }
 
     /// Returns the maximum of a gauge in each slice.
-    pub fn gauges(&self, slices: Slices, what: fn(&Gauges) -> Option<f64>) -> Vec<Option<f64>> {
+    pub fn gauges(&self, slices: Slices, select: fn(&Gauges) -> Option<f64>) -> Vec<Option<f64>> {
         let worst = |(from, to)| {
-            self.0.within(from, to).filter_map(|point| what(&point.gauges)).reduce(f64::max)
+            self.0.overlapping(from, to).filter_map(|point| select(&point.gauges)).reduce(f64::max)
         };
         slices.edges().map(worst).collect()
     }
@@ -134,7 +134,7 @@ impl History {
 
     /// Returns the latency histogram of each slice.
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
-        let of: fn(&Point) -> &Latency =
+        let of: fn(&Point) -> &LatencyHistogram =
             if puts { |point| &point.puts } else { |point| &point.gets };
         slices.edges().map(|(from, to)| self.histogram(from, to, of)).collect()
     }
@@ -154,25 +154,36 @@ impl History {
         self.0.iter().next_back().map(|point| point.to)
     }
 
-    fn mean(&self, from: Millis, to: Millis, what: fn(&Rates) -> f64) -> Option<f64> {
-        let (mut weighed, mut covered) = (0.0, 0.0);
-        for point in self.0.within(from, to) {
+    fn mean(&self, from: Millis, to: Millis, select: fn(&Rates) -> f64) -> Option<f64> {
+        let (mut weighted_sum, mut covered) = (0.0, 0.0);
+        for point in self.0.overlapping(from, to) {
             let overlap = point.to.min(to).saturating_sub(point.from.max(from)) as f64;
             if let Some(rates) = &point.rates {
-                weighed += what(rates) * overlap;
+                weighted_sum += select(rates) * overlap;
                 covered += overlap;
             }
         }
-        (covered > 0.0).then(|| weighed / covered)
+        (covered > 0.0).then(|| weighted_sum / covered)
     }
 
-    fn latency(&self, from: Millis, to: Millis, q: f64, of: fn(&Point) -> &Latency) -> Option<u64> {
+    fn latency(
+        &self,
+        from: Millis,
+        to: Millis,
+        q: f64,
+        of: fn(&Point) -> &LatencyHistogram,
+    ) -> Option<u64> {
         quantile(&self.histogram(from, to, of), q)
     }
 
-    fn histogram(&self, from: Millis, to: Millis, of: fn(&Point) -> &Latency) -> [u64; BUCKETS] {
+    fn histogram(
+        &self,
+        from: Millis,
+        to: Millis,
+        of: fn(&Point) -> &LatencyHistogram,
+    ) -> [u64; BUCKETS] {
         let mut sum = [0; BUCKETS];
-        for point in self.0.within(from, to) {
+        for point in self.0.overlapping(from, to) {
             merge(&mut sum, of(point));
         }
         sum
@@ -188,7 +199,7 @@ fn merge(into: &mut [u64; BUCKETS], from: &[u64; BUCKETS]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::steps::{HISTORY_SPAN, STRETCHES_MAX};
+    use crate::state::timeline::{HISTORY_SPAN, INTERVALS_MAX};
 
     fn point(from: Millis, to: Millis, gets: Option<f64>) -> Point {
         let rates = gets.map(|gets| Rates { gets, ..Default::default() });
@@ -200,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_is_the_mean_of_what_lies_in_it_and_a_gap_is_none() {
+    fn slice_is_mean_of_its_points_and_gap_is_none() {
         let mut history = History::default();
         history.push(point(0, 1_000, Some(10.0)));
         history.push(point(1_000, 2_000, Some(30.0)));
@@ -219,15 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn half_an_hour_is_kept_and_joined_points_tell_the_same() {
+    fn merged_points_preserve_30_minutes_of_history() {
         let mut history = History::default();
         for second in 0..4_000 {
             let mut point = point(second * 1_000, (second + 1) * 1_000, Some(second as f64));
-            point.measure(Gauges { lag: Some(second as f64), ..Gauges::default() });
+            point.set_gauges(Gauges { lag: Some(second as f64), ..Gauges::default() });
             point.gets[7] = 1;
             history.push(point);
         }
-        assert!(history.known() < 500, "{}", history.known());
+        assert!(history.points_with_rates() < 500, "{}", history.points_with_rates());
         let slices = Slices { end: 4_000_000, span: HISTORY_SPAN, columns: 3 };
         let means = history.rates(slices, |rates| rates.gets);
         for (mean, expected) in means.iter().zip([2_499.5, 3_099.5, 3_699.5]) {
@@ -238,6 +249,6 @@ mod tests {
         assert!(history.latencies(slices, false, [0.5])[0].iter().all(Option::is_some));
         assert!(history.latencies(slices, true, [0.5])[0].iter().all(Option::is_none), "no puts");
         (0..9_000).for_each(|i| history.push(point(4_000_000 + i, 4_000_001 + i, Some(1.0))));
-        assert!(history.0.iter().count() <= 2 * STRETCHES_MAX);
+        assert!(history.0.iter().count() <= 2 * INTERVALS_MAX);
     }
 }

@@ -1,13 +1,13 @@
 //! Replica lag: how far a node is behind, its recent history, and whether it is catching up.
 
-use super::{Level, Millis, Node};
+use super::{Millis, Node, Severity};
 use std::collections::VecDeque;
 
 /// The warning and critical thresholds for replica lag.
-pub const LAG: (Millis, Millis) = (10_000, 60_000);
+pub const LAG_THRESHOLDS: (Millis, Millis) = (10_000, 60_000);
 
 /// A node gets a warning if it has not been verified in sync with some peer for this long.
-pub const CHECKED: Millis = 20 * 60_000;
+pub const CHECKED_WARN_AGE: Millis = 20 * 60_000;
 
 /// The time span of the lag history.
 pub const LAG_SPAN: Millis = 15 * 60_000;
@@ -24,7 +24,7 @@ const DRAIN_SPAN: Millis = 4_000;
 
 /// Minimum window for a drain rate. Nodes report only once per second, so a shorter window is
 /// unreliable.
-const DRAIN_LEAST: Millis = 2_000;
+const DRAIN_SPAN_MIN: Millis = 2_000;
 
 /// Samples older than this are not used for the drain rate.
 const DRAIN_GAP_MAX: Millis = 180_000;
@@ -39,28 +39,28 @@ pub enum Lag {
     /// storage.
     Unknown,
     /// No writes are missing, and all nodes responded.
-    Nothing,
+    InSync,
     /// Writes are missing since `at_ms` on the connected node's clock. If `more` is set, older
     /// writes may be missing too.
     Since { at_ms: Millis, more: bool },
 }
 
 impl Lag {
-    pub(super) fn of(lag: Option<&proto::v1::Lag>) -> Self {
+    pub(super) fn from_proto(lag: Option<&proto::v1::Lag>) -> Self {
         let Some(lag) = lag else { return Self::Unknown };
         let more = lag.more || !lag.unheard.is_empty();
         match lag.since_ms {
             0 if more => Self::Unknown,
-            0 => Self::Nothing,
+            0 => Self::InSync,
             at_ms => Self::Since { at_ms, more },
         }
     }
 
     /// Returns the lag of one replica of a partition.
-    pub fn of_replica(replica: &proto::v1::ReplicaView) -> Self {
+    pub fn from_replica(replica: &proto::v1::ReplicaView) -> Self {
         match (replica.since_ms, replica.known) {
             (0, false) => Self::Unknown,
-            (0, true) => Self::Nothing,
+            (0, true) => Self::InSync,
             (at_ms, known) => Self::Since { at_ms, more: !known },
         }
     }
@@ -70,46 +70,46 @@ impl Lag {
     pub fn age(self, now: Millis) -> Option<Millis> {
         match self {
             Self::Unknown => None,
-            Self::Nothing => Some(0),
+            Self::InSync => Some(0),
             Self::Since { at_ms, .. } => Some(now.saturating_sub(at_ms)),
         }
     }
 
-    pub fn level(self, now: Millis) -> Level {
+    pub fn severity(self, now: Millis) -> Severity {
         match self.age(now) {
-            None => Level::Unknown,
-            Some(age) if age >= LAG.1 => Level::Critical,
-            Some(age) if age >= LAG.0 => Level::Warn,
-            Some(_) => Level::Ok,
+            None => Severity::Unknown,
+            Some(age) if age >= LAG_THRESHOLDS.1 => Severity::Critical,
+            Some(age) if age >= LAG_THRESHOLDS.0 => Severity::Warn,
+            Some(_) => Severity::Ok,
         }
     }
 
     /// Returns a sort key by severity. Known lag ranks highest, ordered by age, followed by unknown
     /// lag and then no lag.
-    pub fn badness(self, now: Millis) -> (u8, Millis) {
+    pub fn rank(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
             Self::Unknown => (1, 0),
-            Self::Nothing => (0, 0),
+            Self::InSync => (0, 0),
         }
     }
 }
 
 /// The lag history of one node.
 #[derive(Clone, Debug, Default)]
-pub struct LagTrack {
+pub struct LagHistory {
     /// The start time and worst lag of each step. The lag is `None` if it was unknown.
     steps: VecDeque<(Millis, Option<Millis>)>,
     /// The time and number of missing keys of each sample. Cleared when the set of responding nodes
     /// changes.
     samples: VecDeque<(Millis, u64)>,
-    unheard: Vec<String>,
+    unresponsive: Vec<String>,
 }
 
-impl LagTrack {
+impl LagHistory {
     /// Records the lag observed at `now` on the connected node's clock.
-    pub(super) fn take(&mut self, seen: Option<&proto::v1::Lag>, now: Millis) {
-        let age = Lag::of(seen).age(now);
+    pub(super) fn record(&mut self, seen: Option<&proto::v1::Lag>, now: Millis) {
+        let age = Lag::from_proto(seen).age(now);
         let step = now / STEP * STEP;
         match self.steps.back_mut() {
             Some((at, worst)) if *at == step => *worst = (*worst).max(age),
@@ -120,11 +120,11 @@ impl LagTrack {
             self.steps.pop_front();
         }
         let (keys, unheard) = seen.map(|lag| (lag.keys, &lag.unheard)).unzip();
-        let same = unheard == Some(&self.unheard);
+        let same = unheard == Some(&self.unresponsive);
         let onward = self.samples.back().is_none_or(|(at, _)| *at < now);
         if !same || !onward {
             self.samples.clear();
-            self.unheard = unheard.cloned().unwrap_or_default();
+            self.unresponsive = unheard.cloned().unwrap_or_default();
         }
         self.samples.extend(keys.map(|keys| (now, keys)));
         while let Some((at, _)) = self.samples.front() {
@@ -139,10 +139,11 @@ impl LagTrack {
 
     /// Returns the change in missing keys per second, which is negative while the node catches up.
     /// Returns `None` if there are too few samples.
-    pub fn drain(&self) -> Option<f64> {
+    pub fn drain_rate(&self) -> Option<f64> {
         let ((from, before), (to, after)) = (self.samples.front()?, self.samples.back()?);
         let passed = to.saturating_sub(*from);
-        (passed >= DRAIN_LEAST).then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
+        (passed >= DRAIN_SPAN_MIN)
+            .then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
     }
 
     /// Returns the worst lag in each of `columns` equal slices of the [`LAG_SPAN`] ending at `end`,
@@ -164,28 +165,28 @@ impl LagTrack {
 impl Node {
     /// Returns the node's replica lag.
     pub fn lag(&self) -> Lag {
-        Lag::of(self.seen.lag.as_ref())
+        Lag::from_proto(self.view.lag.as_ref())
     }
 
     /// Returns the time at which the node was last verified in sync with its least recently checked
     /// peer, if known.
     pub fn checked_at(&self) -> Option<Millis> {
-        self.seen.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
+        self.view.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }
 
     /// Returns the severity of the time since the node was last verified in sync.
-    pub fn checked_level(&self, now: Millis) -> Level {
+    pub fn checked_severity(&self, now: Millis) -> Severity {
         match self.checked_at().map(|at| now.saturating_sub(at)) {
-            None => Level::Unknown,
-            Some(age) if age >= CHECKED => Level::Warn,
-            Some(_) => Level::Ok,
+            None => Severity::Unknown,
+            Some(age) if age >= CHECKED_WARN_AGE => Severity::Warn,
+            Some(_) => Severity::Ok,
         }
     }
 
     /// Returns whether the node has lost data. Such a node does not count toward read quorums until
     /// it is in sync again.
-    pub fn lost_data(&self) -> bool {
-        self.seen.stats.as_ref().is_some_and(|stats| stats.lost_data)
+    pub fn has_lost_data(&self) -> bool {
+        self.view.stats.as_ref().is_some_and(|stats| stats.lost_data)
     }
 }
 
@@ -193,65 +194,71 @@ impl Node {
 mod tests {
     use super::*;
 
-    fn seen(keys: u64, since_ms: Millis, unheard: &[&str]) -> proto::v1::Lag {
+    fn reported_lag(keys: u64, since_ms: Millis, unheard: &[&str]) -> proto::v1::Lag {
         let unheard = unheard.iter().map(|name| (*name).to_owned()).collect();
         proto::v1::Lag { since_ms, keys, unheard, ..Default::default() }
     }
 
     #[test]
-    fn nothing_is_nothing_only_when_everybody_was_heard() {
-        assert_eq!(Lag::of(None), Lag::Unknown);
-        assert_eq!(Lag::of(Some(&seen(0, 0, &["n2"]))), Lag::Unknown);
-        assert_eq!(Lag::of(Some(&seen(0, 0, &[]))), Lag::Nothing);
-        let since = Lag::of(Some(&seen(4, 1_000, &["n2"])));
+    fn lag_is_zero_only_if_all_nodes_responded() {
+        assert_eq!(Lag::from_proto(None), Lag::Unknown);
+        assert_eq!(Lag::from_proto(Some(&reported_lag(0, 0, &["n2"]))), Lag::Unknown);
+        assert_eq!(Lag::from_proto(Some(&reported_lag(0, 0, &[]))), Lag::InSync);
+        let since = Lag::from_proto(Some(&reported_lag(4, 1_000, &["n2"])));
         assert_eq!(since, Lag::Since { at_ms: 1_000, more: true });
-        assert_eq!((since.age(13_000), since.level(13_000)), (Some(12_000), Level::Warn));
-        assert!(since.badness(2_000) > Lag::Unknown.badness(2_000));
-        assert!(Lag::Unknown.badness(0) > Lag::Nothing.badness(0));
+        assert_eq!((since.age(13_000), since.severity(13_000)), (Some(12_000), Severity::Warn));
+        assert!(since.rank(2_000) > Lag::Unknown.rank(2_000));
+        assert!(Lag::Unknown.rank(0) > Lag::InSync.rank(0));
     }
 
     #[test]
-    fn it_drains_or_grows_between_samples_of_the_same_nodes() {
-        let mut track = LagTrack::default();
-        track.take(Some(&seen(100, 1, &[])), 10_000);
-        assert_eq!(track.drain(), None);
-        track.take(Some(&seen(60, 1, &[])), 12_000);
-        assert_eq!(track.drain(), Some(-20.0));
-        track.take(Some(&seen(10, 1, &["n2"])), 13_000);
-        assert_eq!(track.drain(), None, "n2 did not respond, so its hints are no longer counted");
-        track.take(Some(&seen(40, 1, &["n2"])), 16_000);
-        assert_eq!(track.drain(), Some(10.0));
-        (0..1_000).for_each(|i| track.take(Some(&seen(i, 1, &[])), 20_000 + i));
+    fn drain_rate_compares_samples_from_the_same_nodes() {
+        let mut track = LagHistory::default();
+        track.record(Some(&reported_lag(100, 1, &[])), 10_000);
+        assert_eq!(track.drain_rate(), None);
+        track.record(Some(&reported_lag(60, 1, &[])), 12_000);
+        assert_eq!(track.drain_rate(), Some(-20.0));
+        track.record(Some(&reported_lag(10, 1, &["n2"])), 13_000);
+        assert_eq!(
+            track.drain_rate(),
+            None,
+            "n2 did not respond, so its hints are no longer counted"
+        );
+        track.record(Some(&reported_lag(40, 1, &["n2"])), 16_000);
+        assert_eq!(track.drain_rate(), Some(10.0));
+        (0..1_000).for_each(|i| track.record(Some(&reported_lag(i, 1, &[])), 20_000 + i));
         assert!(track.samples.len() <= SAMPLES_MAX);
     }
 
     #[test]
-    fn that_it_turned_is_seen_in_seconds_and_samples_may_be_far_apart() {
-        let mut track = LagTrack::default();
-        (0..20).for_each(|second| track.take(Some(&seen(second * 300, 1, &[])), second * 1_000));
-        assert_eq!(track.drain(), Some(300.0));
+    fn drain_rate_reacts_quickly_and_tolerates_sparse_samples() {
+        let mut track = LagHistory::default();
+        (0..20).for_each(|second| {
+            track.record(Some(&reported_lag(second * 300, 1, &[])), second * 1_000)
+        });
+        assert_eq!(track.drain_rate(), Some(300.0));
         for second in 20..24 {
-            track.take(Some(&seen(5_700 - (second - 19) * 100, 1, &[])), second * 1_000);
+            track.record(Some(&reported_lag(5_700 - (second - 19) * 100, 1, &[])), second * 1_000);
         }
-        assert_eq!(track.drain(), Some(-100.0));
-        track.take(Some(&seen(2_300, 1, &[])), 83_000);
-        assert_eq!(track.drain(), Some(-50.0), "samples are one minute apart");
-        track.take(Some(&seen(0, 1, &[])), 900_000);
-        assert_eq!(track.drain(), None, "the previous sample is too old");
+        assert_eq!(track.drain_rate(), Some(-100.0));
+        track.record(Some(&reported_lag(2_300, 1, &[])), 83_000);
+        assert_eq!(track.drain_rate(), Some(-50.0), "samples are one minute apart");
+        track.record(Some(&reported_lag(0, 1, &[])), 900_000);
+        assert_eq!(track.drain_rate(), None, "the previous sample is too old");
     }
 
     #[test]
-    fn slices_have_the_worst_and_a_gap_where_nothing_is_known() {
-        let mut track = LagTrack::default();
+    fn slices_report_worst_lag_and_leave_gaps() {
+        let mut track = LagHistory::default();
         let end = 2_000_000;
-        track.take(Some(&seen(1, end - 1_000, &[])), end);
-        track.take(Some(&seen(1, end - 1_000, &[])), end + 4_000);
+        track.record(Some(&reported_lag(1, end - 1_000, &[])), end);
+        track.record(Some(&reported_lag(1, end - 1_000, &[])), end + 4_000);
         let slices = track.slices(end + 4_000, 5);
         assert_eq!(slices, [None, None, None, None, Some(5_000.0)]);
         assert_eq!(track.slices(end, 0), []);
-        (0..5_000).for_each(|i| track.take(None, end + i * STEP));
+        (0..5_000).for_each(|i| track.record(None, end + i * STEP));
         assert_eq!(track.steps.len(), STEPS_MAX);
-        track.take(None, 5);
+        track.record(None, 5);
         assert!(track.steps.len() < 2, "the history restarts when the clock goes backward");
     }
 }

@@ -13,39 +13,39 @@ const RATE_SPAN: Millis = 10_000;
 const PAIRS_MAX: usize = 4_096;
 
 /// Shares that differ by less than this are considered equal, to allow for rounding errors.
-const SHARE_LEAST: f64 = 1e-6;
+const SHARE_EPSILON: f64 = 1e-6;
 
 /// The latest list of operations, with transfer rates derived from earlier responses.
 #[derive(Clone, Debug, Default)]
-pub struct Moves {
+pub struct Operations {
     pub reply: OpsReply,
     /// The nodes that gain or lose replicas in the newest running operation.
     nodes: BTreeMap<String, MoveNode>,
-    paces: BTreeMap<(String, String), Pace>,
+    progress: BTreeMap<(String, String), ProgressSamples>,
 }
 
 /// Samples of the bytes transferred so far, each with its time.
-type Pace = VecDeque<(Millis, u64)>;
+type ProgressSamples = VecDeque<(Millis, u64)>;
 
-impl Moves {
+impl Operations {
     /// Updates the state with the next response.
-    pub(super) fn take(&mut self, reply: OpsReply) {
+    pub(super) fn update(&mut self, reply: OpsReply) {
         self.reply = reply;
-        let newest = self.under_way().next().cloned().unwrap_or_default();
+        let newest = self.in_progress().next().cloned().unwrap_or_default();
         self.nodes = newest.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
         let now = self.reply.observed_at_ms;
-        let mut paces = BTreeMap::new();
+        let mut progress = BTreeMap::new();
         for pair in newest.pairs.into_iter().take(PAIRS_MAX) {
             let key = (pair.from, pair.to);
-            let mut pace = self.paces.remove(&key).unwrap_or_default();
-            follow(&mut pace, now, pair.bytes_done);
-            paces.insert(key, pace);
+            let mut samples = self.progress.remove(&key).unwrap_or_default();
+            record_progress(&mut samples, now, pair.bytes_done);
+            progress.insert(key, samples);
         }
-        self.paces = paces;
+        self.progress = progress;
     }
 
     /// Returns the unfinished operations, newest first.
-    pub fn under_way(&self) -> impl Iterator<Item = &Op> {
+    pub fn in_progress(&self) -> impl Iterator<Item = &Op> {
         self.reply.ops.iter().filter(|op| !is_over(op))
     }
 
@@ -62,70 +62,72 @@ impl Moves {
         if pair.bytes_per_second > 0 {
             return Some(pair.bytes_per_second as f64);
         }
-        let pace = self.paces.get(&(pair.from.clone(), pair.to.clone()))?;
-        let ((from, before), (to, after)) = (pace.front()?, pace.back()?);
+        let samples = self.progress.get(&(pair.from.clone(), pair.to.clone()))?;
+        let ((from, before), (to, after)) = (samples.front()?, samples.back()?);
         let passed = to.saturating_sub(*from) as f64 / 1000.0;
         (passed > 0.0).then(|| after.saturating_sub(*before) as f64 / passed)
     }
 }
 
-fn follow(pace: &mut Pace, now: Millis, bytes: u64) {
+fn record_progress(samples: &mut ProgressSamples, now: Millis, bytes: u64) {
     // The counter resets when a node restarts.
-    if pace.back().is_some_and(|(at, before)| *at >= now || *before > bytes) {
-        pace.clear();
+    if samples.back().is_some_and(|(at, before)| *at >= now || *before > bytes) {
+        samples.clear();
     }
-    pace.push_back((now, bytes));
-    while pace.len() > 2 && pace.front().is_some_and(|(at, _)| now.saturating_sub(*at) > RATE_SPAN)
+    samples.push_back((now, bytes));
+    while samples.len() > 2
+        && samples.front().is_some_and(|(at, _)| now.saturating_sub(*at) > RATE_SPAN)
     {
-        pace.pop_front();
+        samples.pop_front();
     }
 }
 
 /// Returns whether all replicas between a pair of nodes have been transferred.
-pub fn is_there(pair: &MovePair) -> bool {
+pub fn is_transfer_complete(pair: &MovePair) -> bool {
     pair.copies_done >= pair.copies_total
 }
 
 /// Returns whether the node is still receiving or handing off replicas.
 pub fn is_moving(node: &MoveNode) -> bool {
-    node.waiting > 0 || (node.share_now - node.share_after).abs() > SHARE_LEAST
+    node.waiting > 0 || (node.share_now - node.share_after).abs() > SHARE_EPSILON
 }
 
 /// Returns whether the operation changes the node's share or the node still has replicas to
 /// receive.
 pub fn is_changing(node: &MoveNode) -> bool {
-    node.waiting > 0 || (node.share_before - node.share_after).abs() > SHARE_LEAST
+    node.waiting > 0 || (node.share_before - node.share_after).abs() > SHARE_EPSILON
 }
 
 impl Cluster {
     /// Stores the current and past operations.
-    pub fn take_ops(&mut self, reply: OpsReply, now: Millis) {
+    pub fn set_ops(&mut self, reply: OpsReply, now: Millis) {
         let (mut moves, _) = self.details.moves.take().unwrap_or_default();
-        moves.take(reply);
+        moves.update(reply);
         self.details.moves = Some((moves, now));
     }
 
     /// Returns the operations, unless the data is missing or stale.
-    pub fn moves(&self, now: Millis) -> Option<&Moves> {
-        super::details::fresh(self.details.moves.as_ref(), now)
+    pub fn operations(&self, now: Millis) -> Option<&Operations> {
+        super::details::if_fresh(self.details.moves.as_ref(), now)
     }
 
     /// Returns a node's share before, during and after the newest running operation.
-    pub fn change(&self, name: &str, now: Millis) -> Option<&MoveNode> {
-        self.moves(now)?.nodes.get(name)
+    pub fn share_change(&self, name: &str, now: Millis) -> Option<&MoveNode> {
+        self.operations(now)?.nodes.get(name)
     }
 
     /// Returns the nodes that are no longer members but are still handing off data in the newest
     /// running operation.
-    pub fn leaving(&self, now: Millis) -> Vec<&MoveNode> {
-        let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.seen.name.as_str()).collect();
-        let named = self.moves(now).into_iter().flat_map(|moves| moves.nodes.values());
+    pub fn departing_nodes(&self, now: Millis) -> Vec<&MoveNode> {
+        let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.view.name.as_str()).collect();
+        let named = self.operations(now).into_iter().flat_map(|moves| moves.nodes.values());
         named.filter(|node| is_moving(node) && !members.contains(node.node.as_str())).collect()
     }
 
     /// Returns whether replicas are being transferred to or from a node.
     pub fn is_moving(&self, node: &super::Node, now: Millis) -> bool {
-        node.is_passing() || self.change(&node.seen.name, now).is_some_and(is_moving)
+        node.is_joining_or_leaving()
+            || self.share_change(&node.view.name, now).is_some_and(is_moving)
     }
 }
 
@@ -142,17 +144,17 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_that_is_not_told_is_of_two_answers() {
-        let mut moves = Moves::default();
-        let rate = |moves: &Moves| moves.rate(&moves.reply.ops[0].pairs[0]);
-        moves.take(reply(1_000, 0));
+    fn unreported_rate_is_derived_from_two_responses() {
+        let mut moves = Operations::default();
+        let rate = |moves: &Operations| moves.rate(&moves.reply.ops[0].pairs[0]);
+        moves.update(reply(1_000, 0));
         assert_eq!(rate(&moves), None, "a rate needs two responses");
-        moves.take(reply(3_000, 4_000));
+        moves.update(reply(3_000, 4_000));
         assert_eq!(rate(&moves), Some(2_000.0));
-        moves.take(reply(5_000, 100));
+        moves.update(reply(5_000, 100));
         assert_eq!(rate(&moves), None, "the counter was reset");
-        (6..40).for_each(|second| moves.take(reply(second * 1_000, 100)));
+        (6..40).for_each(|second| moves.update(reply(second * 1_000, 100)));
         assert_eq!(rate(&moves), Some(0.0));
-        assert!(moves.paces.values().all(|pace| pace.len() <= 11));
+        assert!(moves.progress.values().all(|samples| samples.len() <= 11));
     }
 }

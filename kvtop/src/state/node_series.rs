@@ -1,6 +1,6 @@
 //! The last 30 minutes of one node's metrics, compact enough to keep for 1,000 nodes.
 
-use super::steps::{Steps, Stretch};
+use super::timeline::{MeasuredInterval, Timeline};
 use super::{Load, Millis, Node, Slices};
 
 /// How long samples are kept at full resolution.
@@ -8,7 +8,7 @@ const FINE_SPAN: Millis = 2 * 60_000;
 
 /// A per-node metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Measure {
+pub enum NodeMetric {
     Gets,
     Puts,
     GetP99,
@@ -16,26 +16,26 @@ pub enum Measure {
     Failures,
     Lag,
     Disk,
-    Kept,
+    Hints,
 }
 
 /// Number of [`NodeMetric`] variants.
-const MEASURES: usize = 8;
+const METRIC_COUNT: usize = 8;
 
 /// The time series of one node.
 #[derive(Clone, Debug)]
-pub struct NodeSeries(Steps<Stay>);
+pub struct NodeSeries(Timeline<MetricSums>);
 
 /// The sum of each metric over `samples` consecutive samples. Unknown values are NaN.
 #[derive(Clone, Debug)]
-struct Stay {
+struct MetricSums {
     from: Millis,
     to: Millis,
     samples: f32,
-    sums: [f32; MEASURES],
+    sums: [f32; METRIC_COUNT],
 }
 
-impl Stretch for Stay {
+impl MeasuredInterval for MetricSums {
     fn from(&self) -> Millis {
         self.from
     }
@@ -44,7 +44,7 @@ impl Stretch for Stay {
         self.to
     }
 
-    fn join(&mut self, next: &Self) {
+    fn merge(&mut self, next: &Self) {
         self.to = next.to;
         self.samples += next.samples;
         for (sum, more) in self.sums.iter_mut().zip(next.sums) {
@@ -55,16 +55,16 @@ impl Stretch for Stay {
 
 impl Default for NodeSeries {
     fn default() -> Self {
-        Self(Steps::new(FINE_SPAN))
+        Self(Timeline::new(FINE_SPAN))
     }
 }
 
 impl NodeSeries {
     /// Records the node's metrics for the interval between two samples. `then` is the sample time
     /// on the connected node's clock.
-    pub(super) fn take(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
+    pub(super) fn record(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
-        let stats = node.seen.stats.as_ref();
+        let stats = node.view.stats.as_ref();
         let kept = stats.map(|stats| {
             stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add) as f64
         });
@@ -79,13 +79,14 @@ impl NodeSeries {
             kept,
         ];
         let sums = sums.map(|value| value.map_or(f32::NAN, |value| value as f32));
-        self.0.push(Stay { from, to, samples: 1.0, sums });
+        self.0.push(MetricSums { from, to, samples: 1.0, sums });
     }
 
     /// Returns the mean of a metric in each slice, or `None` for slices without data.
-    pub fn slices(&self, slices: Slices, what: Measure) -> Vec<Option<f64>> {
+    pub fn slices(&self, slices: Slices, metric: NodeMetric) -> Vec<Option<f64>> {
         let mean = |(from, to)| {
-            let means = self.0.within(from, to).map(|it| it.sums[what as usize] / it.samples);
+            let means =
+                self.0.overlapping(from, to).map(|it| it.sums[metric as usize] / it.samples);
             let (sum, count) = means
                 .filter(|mean| mean.is_finite())
                 .fold((0.0, 0.0), |(sum, count), mean| (sum + f64::from(mean), count + 1.0));
@@ -100,19 +101,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_means_and_a_thousand_nodes_take_little() {
+    fn downsampling_preserves_means_and_bounds_memory() {
         let mut series = NodeSeries::default();
         for second in 0..4_000_u64 {
-            let mut sums = [f32::NAN; MEASURES];
-            sums[Measure::Puts as usize] = (second % 10) as f32;
+            let mut sums = [f32::NAN; METRIC_COUNT];
+            sums[NodeMetric::Puts as usize] = (second % 10) as f32;
             let (from, to) = (second * 1_000, (second + 1) * 1_000);
-            series.0.push(Stay { from, to, samples: 1.0, sums });
+            series.0.push(MetricSums { from, to, samples: 1.0, sums });
         }
         let slices = Slices { end: 4_000_000, span: 1_800_000, columns: 30 };
-        let puts = series.slices(slices, Measure::Puts);
+        let puts = series.slices(slices, NodeMetric::Puts);
         assert!(puts.iter().all(|mean| (mean.unwrap() - 4.5).abs() < 1.0), "{puts:?}");
-        assert!(series.slices(slices, Measure::Gets).iter().all(Option::is_none));
-        let bytes = series.0.iter().count() * size_of::<Stay>();
+        assert!(series.slices(slices, NodeMetric::Gets).iter().all(Option::is_none));
+        let bytes = series.0.iter().count() * size_of::<MetricSums>();
         assert!(bytes < 20_000, "{bytes}");
     }
 }

@@ -7,7 +7,7 @@ use std::ops::{Add, Mul};
 
 /// Reports closer together than this are not compared, because the difference would be mostly
 /// noise.
-const APART_MIN: Millis = 200;
+const REPORT_GAP_MIN: Millis = 200;
 
 /// Requests per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -49,14 +49,14 @@ impl Mul<f64> for Rates {
 }
 
 /// A histogram of request latencies.
-pub(super) type Latency = Box<[u64; BUCKETS]>;
+pub(super) type LatencyHistogram = Box<[u64; BUCKETS]>;
 
 /// A node's request rates and latencies between its last two reports.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Load {
     pub rates: Rates,
-    pub gets: Latency,
-    pub puts: Latency,
+    pub gets: LatencyHistogram,
+    pub puts: LatencyHistogram,
 }
 
 impl Load {
@@ -83,35 +83,35 @@ impl Load {
 
 /// A node's last reported counters, used as the baseline for the next report.
 #[derive(Clone, Debug)]
-pub(super) struct Track {
+pub(super) struct CounterTracker {
     base: NodeStats,
     base_at: Millis,
     pub(super) load: Option<Load>,
 }
 
-impl Track {
+impl CounterTracker {
     pub(super) fn new(stats: &NodeStats, at: Millis) -> Self {
         Self { base: stats.clone(), base_at: at, load: None }
     }
 
     /// Processes a report made at `at` and returns whether it updated the load. After a restart or
     /// a gap longer than `gap_max`, the report only becomes the new baseline.
-    pub(super) fn report(&mut self, stats: &NodeStats, at: Millis, gap_max: Millis) -> bool {
+    pub(super) fn update(&mut self, stats: &NodeStats, at: Millis, gap_max: Millis) -> bool {
         let passed = at.saturating_sub(self.base_at);
-        if restarted(&self.base, stats) || passed > gap_max {
+        if has_restarted(&self.base, stats) || passed > gap_max {
             *self = Self::new(stats, at);
             return false;
         }
-        if passed < APART_MIN {
+        if passed < REPORT_GAP_MIN {
             return false;
         }
-        self.load = Some(between(&self.base, stats, passed as f64 / 1000.0));
+        self.load = Some(load_between(&self.base, stats, passed as f64 / 1000.0));
         (self.base, self.base_at) = (stats.clone(), at);
         true
     }
 }
 
-fn restarted(before: &NodeStats, after: &NodeStats) -> bool {
+fn has_restarted(before: &NodeStats, after: &NodeStats) -> bool {
     let counters =
         |s: &NodeStats| [s.gets, s.puts, s.deletes, s.failures, s.read_repairs, s.siblings_seen];
     before.started_at_ms != after.started_at_ms
@@ -119,7 +119,7 @@ fn restarted(before: &NodeStats, after: &NodeStats) -> bool {
         || counters(before).iter().zip(counters(after)).any(|(b, a)| a < *b)
 }
 
-fn between(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
+fn load_between(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
     let rate = |count: fn(&NodeStats) -> u64| (count(after) - count(before)) as f64 / seconds;
     Load {
         rates: Rates {
@@ -129,12 +129,12 @@ fn between(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
             read_repairs: rate(|s| s.read_repairs),
             siblings: rate(|s| s.siblings_seen),
         },
-        gets: counted(before.get_latency.as_ref(), after.get_latency.as_ref()),
-        puts: counted(before.put_latency.as_ref(), after.put_latency.as_ref()),
+        gets: histogram_delta(before.get_latency.as_ref(), after.get_latency.as_ref()),
+        puts: histogram_delta(before.put_latency.as_ref(), after.put_latency.as_ref()),
     }
 }
 
-fn counted(before: Option<&Histogram>, after: Option<&Histogram>) -> Latency {
+fn histogram_delta(before: Option<&Histogram>, after: Option<&Histogram>) -> LatencyHistogram {
     let dense = |histogram: Option<&Histogram>| histogram.map_or([0; BUCKETS], dense);
     let mut counts = Box::new(dense(after));
     for (count, old) in counts.iter_mut().zip(dense(before)) {
@@ -151,55 +151,55 @@ mod tests {
         NodeStats { gets, started_at_ms, ..Default::default() }
     }
 
-    fn gets(track: &Track) -> Option<f64> {
+    fn gets(track: &CounterTracker) -> Option<f64> {
         track.load.as_ref().map(|load| load.rates.gets)
     }
 
     #[test]
     fn a_rate_needs_two_reports_and_uses_the_time_between_them() {
-        let mut track = Track::new(&stats(100, 1), 1_000);
+        let mut track = CounterTracker::new(&stats(100, 1), 1_000);
         assert_eq!(gets(&track), None);
-        assert!(track.report(&stats(400, 1), 4_000, 10_000));
+        assert!(track.update(&stats(400, 1), 4_000, 10_000));
         assert_eq!(gets(&track), Some(100.0));
     }
 
     #[test]
     fn a_repeated_report_keeps_the_rate() {
-        let mut track = Track::new(&stats(0, 1), 1_000);
-        track.report(&stats(50, 1), 2_000, 10_000);
-        assert!(!track.report(&stats(50, 1), 2_000, 10_000));
+        let mut track = CounterTracker::new(&stats(0, 1), 1_000);
+        track.update(&stats(50, 1), 2_000, 10_000);
+        assert!(!track.update(&stats(50, 1), 2_000, 10_000));
         assert_eq!(gets(&track), Some(50.0));
     }
 
     #[test]
-    fn a_restart_is_unknown_until_the_next_report_and_never_negative() {
-        let mut track = Track::new(&stats(1_000, 1), 1_000);
-        track.report(&stats(1_100, 1), 2_000, 10_000);
-        track.report(&stats(5_000, 2), 3_000, 10_000);
+    fn rate_is_unknown_after_restart_until_next_report() {
+        let mut track = CounterTracker::new(&stats(1_000, 1), 1_000);
+        track.update(&stats(1_100, 1), 2_000, 10_000);
+        track.update(&stats(5_000, 2), 3_000, 10_000);
         assert_eq!(gets(&track), None, "the node restarted");
-        track.report(&stats(5_010, 2), 4_000, 10_000);
+        track.update(&stats(5_010, 2), 4_000, 10_000);
         assert_eq!(gets(&track), Some(10.0));
-        track.report(&stats(3, 2), 5_000, 10_000);
+        track.update(&stats(3, 2), 5_000, 10_000);
         assert_eq!(gets(&track), None, "a counter decreased");
     }
 
     #[test]
     fn reports_too_far_apart_are_not_compared() {
-        let mut track = Track::new(&stats(0, 1), 1_000);
-        track.report(&stats(9_000, 1), 91_000, 10_000);
+        let mut track = CounterTracker::new(&stats(0, 1), 1_000);
+        track.update(&stats(9_000, 1), 91_000, 10_000);
         assert_eq!(gets(&track), None);
-        track.report(&stats(9_010, 1), 92_000, 10_000);
+        track.update(&stats(9_010, 1), 92_000, 10_000);
         assert_eq!(gets(&track), Some(10.0));
     }
 
     #[test]
-    fn latency_counts_only_what_came_between() {
+    fn latency_counts_only_requests_between_reports() {
         let with = |count: u64| NodeStats {
             get_latency: Some(Histogram { index: vec![40], count: vec![count] }),
             ..Default::default()
         };
-        let mut track = Track::new(&with(7), 1_000);
-        track.report(&with(9), 2_000, 10_000);
+        let mut track = CounterTracker::new(&with(7), 1_000);
+        track.update(&with(9), 2_000, 10_000);
         let load = track.load.clone().unwrap();
         assert_eq!(load.gets[40], 2);
         assert_eq!(load.put_p99(), None);

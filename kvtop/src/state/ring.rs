@@ -27,9 +27,9 @@ pub struct Ring {
     /// The replication factor.
     pub n: usize,
     /// Number of zones that each partition's replicas should span.
-    pub zones_wanted: usize,
+    pub required_zones: usize,
     /// Number of partitions whose replicas span too few zones.
-    pub narrow: usize,
+    pub under_spread: usize,
     bits: u32,
     slots: Vec<usize>,
 }
@@ -37,15 +37,15 @@ pub struct Ring {
 impl Ring {
     /// Builds the ring from a layout. Returns `None` if the layout is inconsistent or has no
     /// keyspace "default" yet.
-    pub fn of(view: &LayoutView) -> Option<Self> {
+    pub fn from_layout(view: &LayoutView) -> Option<Self> {
         let keyspace = view.keyspaces.iter().find(|keyspace| keyspace.name == "default")?;
         let table = view.tables.iter().find(|table| table.n == keyspace.n)?;
         let (n, bits) = (table.n as usize, view.partition_bits);
-        let sound = bits <= BITS_MAX
+        let is_valid = bits <= BITS_MAX
             && n > 0
             && table.slots.len() == n << bits
             && table.slots.iter().all(|slot| (*slot as usize) < view.members.len());
-        if !sound {
+        if !is_valid {
             return None;
         }
         let member = |it: &proto::v1::Member| Member {
@@ -59,8 +59,8 @@ impl Ring {
             depth: layout.depth,
             members: view.members.iter().map(member).collect(),
             n,
-            zones_wanted: 0,
-            narrow: 0,
+            required_zones: 0,
+            under_spread: 0,
             bits,
             slots: table.slots.iter().map(|slot| *slot as usize).collect(),
         };
@@ -73,7 +73,7 @@ impl Ring {
     }
 
     /// Returns the member slots of a partition's replicas, in preference order.
-    pub fn row(&self, partition: usize) -> &[usize] {
+    pub fn replica_slots(&self, partition: usize) -> &[usize] {
         &self.slots[partition * self.n..(partition + 1) * self.n]
     }
 
@@ -83,7 +83,7 @@ impl Ring {
 
     /// Returns the zero-based position of the member in `slot` in each partition's preference list,
     /// or `None` for partitions that it does not replicate.
-    pub fn orders(&self, slot: usize) -> Vec<Option<usize>> {
+    pub fn replica_positions(&self, slot: usize) -> Vec<Option<usize>> {
         let rows = self.slots.chunks(self.n);
         rows.map(|row| row.iter().position(|holder| *holder == slot)).collect()
     }
@@ -104,7 +104,7 @@ impl Ring {
 
     /// Returns the leading hex digits of a partition's first and last token, with enough digits to
     /// distinguish adjacent partitions.
-    pub fn range(&self, partition: usize) -> (String, String) {
+    pub fn token_range(&self, partition: usize) -> (String, String) {
         let digits = self.bits.div_ceil(4).max(4) as usize;
         let shift = 4 * digits as u32 - self.bits;
         let (first, next) = ((partition as u64) << shift, (partition as u64 + 1) << shift);
@@ -113,21 +113,21 @@ impl Ring {
 
     fn count_zones(&mut self, spread: usize) {
         let zones: BTreeSet<&str> = self.members.iter().map(|it| it.zone.as_str()).collect();
-        let place = |member: &Member| zones.iter().position(|zone| *zone == member.zone);
-        let zone_of: Vec<Option<usize>> = self.members.iter().map(place).collect();
-        self.zones_wanted = spread.max(1).min(self.n).min(zones.len());
+        let zone_index = |member: &Member| zones.iter().position(|zone| *zone == member.zone);
+        let zone_of: Vec<Option<usize>> = self.members.iter().map(zone_index).collect();
+        self.required_zones = spread.max(1).min(self.n).min(zones.len());
         let touched = |row: &&[usize]| {
             let first = |at: usize| !row[..at].iter().any(|it| zone_of[*it] == zone_of[row[at]]);
-            (0..row.len()).filter(|at| first(*at)).count() < self.zones_wanted
+            (0..row.len()).filter(|at| first(*at)).count() < self.required_zones
         };
-        self.narrow = self.slots.chunks(self.n).filter(touched).count();
+        self.under_spread = self.slots.chunks(self.n).filter(touched).count();
     }
 }
 
 impl Cluster {
     /// Stores the layout. An invalid layout is ignored, so the layout is requested again.
-    pub fn take_layout(&mut self, view: &LayoutView) {
-        self.details.ring = Ring::of(view).or(self.details.ring.take());
+    pub fn set_layout(&mut self, view: &LayoutView) {
+        self.details.ring = Ring::from_layout(view).or(self.details.ring.take());
     }
 
     /// Returns the last fetched ring, which may be outdated.
@@ -136,7 +136,7 @@ impl Cluster {
     }
 
     /// Returns whether the stored layout differs from the one named in the latest sample.
-    pub fn ring_is_old(&self) -> bool {
+    pub fn is_ring_outdated(&self) -> bool {
         let id = self.view.layout.as_ref().map(|layout| &layout.id[..]);
         self.ring().map(|ring| &ring.id[..]) != id
     }
@@ -165,21 +165,29 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_counted_by_order_and_by_whom_they_are_shared_with() {
-        let ring = Ring::of(&view(["a", "a", "b", "b"], 2, &[0, 2, 2, 1, 3, 2, 0, 1])).unwrap();
-        assert_eq!(ring.orders(2), [Some(1), Some(0), Some(1), None]);
+    fn ring_reports_replica_positions_and_shared_partitions() {
+        let ring =
+            Ring::from_layout(&view(["a", "a", "b", "b"], 2, &[0, 2, 2, 1, 3, 2, 0, 1])).unwrap();
+        assert_eq!(ring.replica_positions(2), [Some(1), Some(0), Some(1), None]);
         assert_eq!(ring.shared_with(2), [("n1", 1), ("n2", 1), ("n4", 1)]);
-        assert_eq!(ring.range(1), ("4000".into(), "7fff".into()));
-        assert_eq!((ring.zones_wanted, ring.narrow), (2, 2), "one partition is only in zone b, and one only in zone a");
+        assert_eq!(ring.token_range(1), ("4000".into(), "7fff".into()));
+        assert_eq!(
+            (ring.required_zones, ring.under_spread),
+            (2, 2),
+            "one partition is only in zone b, and one only in zone a"
+        );
     }
 
     #[test]
-    fn a_layout_that_contradicts_itself_is_not_shown() {
+    fn inconsistent_layout_is_rejected() {
         let zones = ["a", "b", "c", "d"];
-        assert!(Ring::of(&view(zones, 1, &[0, 1])).is_none(), "too few slots");
-        assert!(Ring::of(&view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(), "slot 4 has no member");
+        assert!(Ring::from_layout(&view(zones, 1, &[0, 1])).is_none(), "too few slots");
+        assert!(
+            Ring::from_layout(&view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(),
+            "slot 4 has no member"
+        );
         let many = LayoutView { partition_bits: 40, ..view(zones, 1, &[]) };
-        assert!(Ring::of(&many).is_none());
-        assert!(Ring::of(&LayoutView::default()).is_none());
+        assert!(Ring::from_layout(&many).is_none());
+        assert!(Ring::from_layout(&LayoutView::default()).is_none());
     }
 }

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 /// A sortable column of the node table, identified by its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sort {
+pub enum SortColumn {
     Name,
     Zone,
     Lag,
@@ -22,7 +22,7 @@ pub enum Sort {
     Keys,
 }
 
-impl Sort {
+impl SortColumn {
     /// All sort columns, in the order that the `s` key cycles through them.
     pub const ALL: [Self; 14] = [
         Self::Name,
@@ -42,7 +42,7 @@ impl Sort {
     ];
 
     /// Returns the column header.
-    pub fn head(self) -> &'static str {
+    pub fn header(self) -> &'static str {
         match self {
             Self::Name => "node",
             Self::Zone => "zone",
@@ -62,8 +62,8 @@ impl Sort {
     }
 
     /// Returns the sort column with the given header, if any.
-    pub fn of_head(head: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|sort| sort.head() == head.trim())
+    pub fn from_header(header: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|sort| sort.header() == header.trim())
     }
 
     /// Compares two nodes by this column. Text sorts ascending, numbers sort descending, and
@@ -71,8 +71,8 @@ impl Sort {
     pub fn compare(self, a: &Node, b: &Node, now: Millis) -> Ordering {
         match self {
             Self::Name => Ordering::Equal, // The caller breaks ties by name.
-            Self::Zone => a.seen.zone.cmp(&b.seen.zone),
-            Self::Lag => b.lag().badness(now).cmp(&a.lag().badness(now)),
+            Self::Zone => a.view.zone.cmp(&b.view.zone),
+            Self::Lag => b.lag().rank(now).cmp(&a.lag().rank(now)),
             _ => {
                 let value = |node: &Node| self.value(node, now).unwrap_or(f64::NEG_INFINITY);
                 value(b).total_cmp(&value(a))
@@ -82,7 +82,7 @@ impl Sort {
 
     fn value(self, node: &Node, now: Millis) -> Option<f64> {
         let load = node.load.as_ref();
-        let stats = node.seen.stats.as_ref();
+        let stats = node.view.stats.as_ref();
         match self {
             Self::Name | Self::Zone | Self::Lag => None,
             Self::Gets => load.map(|load| load.rates.gets),
@@ -91,9 +91,9 @@ impl Sort {
             Self::PutP99 => load.and_then(|load| load.put_p99()).map(|micros| micros as f64),
             Self::Failures => load.map(|load| load.rates.failures),
             Self::Disk => node.disk_used(),
-            Self::Share => Some(node.seen.share_ratio),
+            Self::Share => Some(node.view.share_ratio),
             Self::Checked => node.checked_at().map(|at| now.saturating_sub(at) as f64),
-            Self::RoundTrip => Some(node.seen.latency_us as f64),
+            Self::RoundTrip => Some(node.view.latency_us as f64),
             Self::Data => stats.map(|stats| stats.data_bytes as f64),
             Self::Keys => stats.map(|stats| stats.keys as f64),
         }
@@ -107,8 +107,8 @@ impl Node {
     }
 
     /// Returns the text that filters are matched against.
-    pub fn haystack(&self) -> String {
-        let seen = &self.seen;
+    pub fn search_text(&self) -> String {
+        let seen = &self.view;
         let state = match self.state() {
             proto::v1::NodeState::Up => "up",
             proto::v1::NodeState::Down => "down",
@@ -126,21 +126,21 @@ impl Node {
 
     /// Returns a numeric field for filter comparisons. Durations are in seconds and ratios are in
     /// percent.
-    pub fn number(&self, name: &str, now: Millis) -> Option<f64> {
+    pub fn numeric_field(&self, name: &str, now: Millis) -> Option<f64> {
         match name {
             "lag" => self.lag().age(now).map(|age| age as f64 / 1000.0),
-            "checked" => Sort::Checked.value(self, now).map(|age| age / 1000.0),
-            "share" => Some(self.seen.share_ratio * 100.0),
+            "checked" => SortColumn::Checked.value(self, now).map(|age| age / 1000.0),
+            "share" => Some(self.view.share_ratio * 100.0),
             "dev" => self.deviation().map(|by| by * 100.0),
             "disk" => self.disk_used().map(|used| used * 100.0),
-            "get" => Sort::Gets.value(self, now),
-            "put" => Sort::Puts.value(self, now),
-            "fail" => Sort::Failures.value(self, now),
+            "get" => SortColumn::Gets.value(self, now),
+            "put" => SortColumn::Puts.value(self, now),
+            "fail" => SortColumn::Failures.value(self, now),
             // Like all durations, latencies are compared in seconds.
-            "p99get" => Sort::GetP99.value(self, now).map(|micros| micros / 1e6),
-            "p99put" => Sort::PutP99.value(self, now).map(|micros| micros / 1e6),
-            "rtt" => Sort::RoundTrip.value(self, now).map(|micros| micros / 1e6),
-            name => Sort::of_head(name).and_then(|sort| sort.value(self, now)),
+            "p99get" => SortColumn::GetP99.value(self, now).map(|micros| micros / 1e6),
+            "p99put" => SortColumn::PutP99.value(self, now).map(|micros| micros / 1e6),
+            "rtt" => SortColumn::RoundTrip.value(self, now).map(|micros| micros / 1e6),
+            name => SortColumn::from_header(name).and_then(|sort| sort.value(self, now)),
         }
     }
 }
@@ -150,11 +150,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_order_goes_by_the_head_of_its_column() {
-        for sort in Sort::ALL {
-            assert_eq!(Sort::of_head(sort.head()), Some(sort));
+    fn every_sort_column_is_found_by_its_header() {
+        for sort in SortColumn::ALL {
+            assert_eq!(SortColumn::from_header(sort.header()), Some(sort));
         }
-        assert_eq!(Sort::of_head("disk  "), Some(Sort::Disk), "headers may be padded");
-        assert_eq!(Sort::of_head("state"), None);
+        assert_eq!(
+            SortColumn::from_header("disk  "),
+            Some(SortColumn::Disk),
+            "headers may be padded"
+        );
+        assert_eq!(SortColumn::from_header("state"), None);
     }
 }

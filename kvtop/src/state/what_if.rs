@@ -5,7 +5,7 @@ use proto::v1::{Mode, QuorumMeaning};
 
 /// The effects of a keyspace's current quorum settings and of the suggested alternatives.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Meanings {
+pub struct QuorumOptions {
     pub keyspace: String,
     /// The evaluated settings, starting with the current ones.
     pub all: Vec<QuorumMeaning>,
@@ -16,7 +16,7 @@ pub struct Meanings {
 pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     let (n, majority) = (now.n.max(1), now.n / 2 + 1);
     let other = if now.mode() == Mode::Strict { Mode::Sloppy } else { Mode::Strict };
-    let wanted = [
+    let candidates = [
         (majority, majority, now.mode()),
         (1, n, now.mode()),
         (n, 1, now.mode()),
@@ -24,7 +24,7 @@ pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
         (now.r, now.w, other),
     ];
     let mut found = vec![(now.r, now.w, now.mode())];
-    for it in wanted {
+    for it in candidates {
         if !found.contains(&it) {
             found.push(it);
         }
@@ -33,7 +33,7 @@ pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
 }
 
 /// Returns the user-facing name of a mode.
-pub fn mode_word(mode: Mode) -> &'static str {
+pub fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Strict => "strict",
         Mode::Linearizable => "linearizable",
@@ -43,15 +43,15 @@ pub fn mode_word(mode: Mode) -> &'static str {
 
 impl Cluster {
     /// Stores the evaluated quorum settings of a keyspace.
-    pub fn take_meanings(&mut self, meanings: Meanings, now: Millis) {
-        self.details.meanings = Some((meanings, now));
+    pub fn set_quorum_options(&mut self, options: QuorumOptions, now: Millis) {
+        self.details.quorum_options = Some((options, now));
     }
 
     /// Returns the evaluated quorum settings of `keyspace`, current settings first, unless the data
     /// is missing or stale.
-    pub fn meanings(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
-        let told = super::details::fresh(self.details.meanings.as_ref(), now)?;
-        (told.keyspace == keyspace).then_some(&told.all)
+    pub fn quorum_options(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
+        let options = super::details::if_fresh(self.details.quorum_options.as_ref(), now)?;
+        (options.keyspace == keyspace).then_some(&options.all)
     }
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_force_is_no_alternative_to_itself() {
+    fn alternatives_exclude_current_settings() {
         let now =
             |n, r, w| QuorumMeaning { n, r, w, mode: Mode::Strict.into(), ..Default::default() };
         let of = |n, r, w| alternatives(&now(n, r, w));

@@ -1,6 +1,6 @@
 //! The drawing surface: a cell buffer together with its clickable regions.
 
-use crate::event::Target;
+use crate::event::ClickTarget;
 use crate::state::Uid;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::{Position, Rect};
@@ -9,25 +9,25 @@ use std::ops::{Deref, DerefMut};
 /// A frame's [`Buffer`] together with its clickable regions.
 pub(super) struct Canvas<'a> {
     buf: &'a mut Buffer,
-    spots: Spots,
+    click_map: ClickMap,
 }
 
 impl<'a> Canvas<'a> {
     pub(super) fn new(buf: &'a mut Buffer) -> Self {
-        Self { buf, spots: Spots::default() }
+        Self { buf, click_map: ClickMap::default() }
     }
 
     /// Registers `area` as a clickable region. Where regions overlap, the later one wins.
-    pub(super) fn spot(&mut self, area: Rect, target: Target) {
+    pub(super) fn add_click_region(&mut self, area: Rect, target: ClickTarget) {
         let area = area.intersection(self.buf.area);
         if !area.is_empty() {
-            self.spots.0.push((area, target));
+            self.click_map.0.push((area, target));
         }
     }
 
     /// Clears `area` for an overlay and removes all clickable regions, including those outside it.
-    pub(super) fn cover(&mut self, area: Rect) {
-        self.spots.0.clear();
+    pub(super) fn clear_for_overlay(&mut self, area: Rect) {
+        self.click_map.0.clear();
         let area = area.intersection(self.buf.area);
         for position in area.positions() {
             self.buf[position].reset();
@@ -36,16 +36,16 @@ impl<'a> Canvas<'a> {
 
     /// Returns the clickable node regions that lie within `area`.
     pub(super) fn nodes_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
-        let here = self.spots.0.iter().filter(|(spot, _)| area.union(*spot) == area);
+        let here = self.click_map.0.iter().filter(|(spot, _)| area.union(*spot) == area);
         here.filter_map(|(spot, target)| match target {
-            Target::Node(uid) => Some((*spot, uid.clone())),
+            ClickTarget::Node(uid) => Some((*spot, uid.clone())),
             _ => None,
         })
         .collect()
     }
 
-    pub(super) fn finish(self) -> Spots {
-        self.spots
+    pub(super) fn finish(self) -> ClickMap {
+        self.click_map
     }
 }
 
@@ -65,17 +65,17 @@ impl DerefMut for Canvas<'_> {
 
 /// The clickable regions of a frame.
 #[derive(Clone, Debug, Default)]
-pub struct Spots(Vec<(Rect, Target)>);
+pub struct ClickMap(Vec<(Rect, ClickTarget)>);
 
-impl Spots {
+impl ClickMap {
     /// Returns the click target at the given position, if any.
-    pub fn at(&self, column: u16, row: u16) -> Option<&Target> {
+    pub fn target_at(&self, column: u16, row: u16) -> Option<&ClickTarget> {
         let here = Position { x: column, y: row };
         self.0.iter().rev().find(|(area, _)| area.contains(here)).map(|(_, target)| target)
     }
 
     /// Returns all regions with their targets.
-    pub fn all(&self) -> impl Iterator<Item = &(Rect, Target)> {
+    pub fn regions(&self) -> impl Iterator<Item = &(Rect, ClickTarget)> {
         self.0.iter()
     }
 }

@@ -16,15 +16,15 @@ use screens::{
 };
 use theme::Theme;
 
-pub use canvas::Spots;
-pub use screens::moves::op_word;
-pub use widgets::health_summary::word;
+pub use canvas::ClickMap;
+pub use screens::moves::op_state_name;
+pub use widgets::health_summary::health_name;
 
 /// Draws the dashboard into `area` and returns its clickable regions.
-pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
+pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMap {
     let area = area.intersection(buf.area);
     if area.is_empty() {
-        return Spots::default();
+        return ClickMap::default();
     }
     let mut canvas = Canvas::new(buf);
     let on = &mut canvas;
@@ -48,29 +48,29 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
     if let Some(dialog) = &app.dialog {
         dialog::render(app, dialog, theme, area, on);
     } else if let Some(line) = &app.shell.line {
-        output::prompt(line, &app.shell.candidates, theme, area, on);
-    } else if app.typing() {
-        prompt(app, theme, area, on);
-    } else if let Some(told) = app.told() {
-        last_line(&format!(" {told}"), theme, area, on);
+        output::draw_prompt(line, &app.shell.candidates, theme, area, on);
+    } else if app.is_typing() {
+        draw_filter_prompt(app, theme, area, on);
+    } else if let Some(notice) = app.notice() {
+        draw_status_line(&format!(" {notice}"), theme, area, on);
     }
-    let spots = canvas.finish();
+    let click_map = canvas.finish();
     theme.finish(buf);
-    spots
+    click_map
 }
 
 /// Draws the filter being typed, with example terms if they fit.
-fn prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let text = format!(" /{}_", app.filter.text());
     let keys = "zone:a  state!=up  lag>10s  disk>70   Enter apply  Esc clear ";
     let room = usize::from(area.width).saturating_sub(text::width(&text));
     let gap = room.saturating_sub(text::width(keys));
     let keys = if gap > 1 { " ".repeat(gap) + keys } else { String::new() };
-    last_line(&(text + &keys), theme, area, buf);
+    draw_status_line(&(text + &keys), theme, area, buf);
 }
 
 /// Draws `text` over the bottom line of the screen.
-fn last_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_status_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let line = Rect { y: area.bottom() - 1, height: 1, ..area };
     let gap = usize::from(area.width).saturating_sub(text::width(text));
     text::put(buf, line, line.x, line.y, &(text.to_owned() + &" ".repeat(gap)), theme.reversed());

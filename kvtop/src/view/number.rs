@@ -15,7 +15,7 @@ pub fn rate_per_s(per_second: Option<f64>) -> String {
 }
 
 /// Formats progress in bytes, such as `57.1/91.6GiB`. A total of 0 is shown as unknown.
-pub fn bytes_of(part: u64, whole: u64) -> String {
+pub fn byte_progress(part: u64, whole: u64) -> String {
     match whole {
         0 => format!("{}/{UNKNOWN}", bytes(part)),
         _ => size_progress_compact(part, whole),
@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_bytes_and_shares_carry_their_unit() {
+    fn latencies_bytes_and_shares_include_their_unit() {
         assert_eq!(
             [80, 420, 4_100, 41_000, 1_200_000].map(latency),
             ["80us", "0.42ms", "4.1ms", "41ms", "1.2s"]
         );
         assert_eq!([0, 812, 4_300_000, 1 << 40].map(bytes), ["0B", "812B", "4.1MiB", "1.0TiB"]);
-        assert_eq!(bytes_of(61_310_658_151, 98_354_753_536), "57.1/91.6GiB");
-        assert_eq!([bytes_of(3 << 20, 0), bytes_of(12, 800)], ["3.0MiB/?", "12/800B"]);
+        assert_eq!(byte_progress(61_310_658_151, 98_354_753_536), "57.1/91.6GiB");
+        assert_eq!([byte_progress(3 << 20, 0), byte_progress(12, 800)], ["3.0MiB/?", "12/800B"]);
         assert_eq!(rate_per_s(None), "?");
         assert_eq!([0.0833, 1.0].map(percent), ["8.3%", "100%"]);
         assert_eq!([12, 100, 1_000].map(|of| share(0.00951, of)), ["1.0", "0.95", "0.951"]);

@@ -1,6 +1,6 @@
 //! Status symbols and colors. Color only reinforces what the symbols already show.
 
-use crate::state::Level;
+use crate::state::Severity;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::style::{Color, Modifier, Style};
 
@@ -44,25 +44,25 @@ impl Theme {
 
     /// Returns the style for a severity. Uses orange and vermilion from the colorblind-safe
     /// Okabe-Ito palette. Healthy and unknown states have no color.
-    pub fn level(&self, level: Level) -> Style {
+    pub fn severity_style(&self, level: Severity) -> Style {
         match level {
-            Level::Ok | Level::Unknown => Style::new(),
-            Level::Warn => self.of(
+            Severity::Ok | Severity::Unknown => Style::new(),
+            Severity::Warn => self.pick_color(
                 [Color::Yellow, Color::Indexed(214), Color::Rgb(230, 159, 0)],
                 [Color::Yellow, Color::Indexed(136), Color::Rgb(180, 125, 0)],
                 [Color::Red, Color::Indexed(130), Color::Rgb(150, 84, 0)],
             ),
-            Level::Critical => {
+            Severity::Critical => {
                 let both = [Color::LightRed, Color::Indexed(166), Color::Rgb(213, 94, 0)];
                 let light = [Color::LightRed, Color::Indexed(160), Color::Rgb(190, 50, 30)];
-                self.of(both, both, light).add_modifier(Modifier::BOLD)
+                self.pick_color(both, both, light).add_modifier(Modifier::BOLD)
             }
         }
     }
 
     /// Returns the sky blue style used for charts and for messages about kvtop itself.
     pub fn note(&self) -> Style {
-        self.of(
+        self.pick_color(
             [Color::Cyan, Color::Indexed(74), Color::Rgb(86, 180, 233)],
             [Color::Cyan, Color::Indexed(32), Color::Rgb(0, 125, 190)],
             [Color::Blue, Color::Indexed(25), Color::Rgb(30, 100, 160)],
@@ -71,8 +71,9 @@ impl Theme {
 
     /// Returns the style of a chart, dimmed unless `bright` is set. Warning and critical charts use
     /// the color of their severity.
-    pub fn chart(&self, level: Level, bright: bool) -> Style {
-        let style = if level > Level::Unknown { self.level(level) } else { self.note() };
+    pub fn chart(&self, level: Severity, bright: bool) -> Style {
+        let style =
+            if level > Severity::Unknown { self.severity_style(level) } else { self.note() };
         let style = style.remove_modifier(Modifier::BOLD);
         if bright { style } else { style.add_modifier(Modifier::DIM) }
     }
@@ -99,22 +100,26 @@ impl Theme {
             (_, 0) => 0.64,
             _ => 0.52,
         };
-        self.exact(mix(hsl(degrees, 0.50, lightness), self.ground(), 1.0 - strength))
+        self.nearest_color(mix(
+            hsl(degrees, 0.50, lightness),
+            self.background_rgb(),
+            1.0 - strength,
+        ))
     }
 
     /// Returns the critical color, blended with the background according to `strength`.
-    pub fn alarm(&self, strength: f64) -> Color {
+    pub fn critical_color(&self, strength: f64) -> Color {
         let full = if self.background == Background::Light { [190, 50, 30] } else { [235, 95, 70] };
-        self.exact(mix(full, self.ground(), 1.0 - strength))
+        self.nearest_color(mix(full, self.background_rgb(), 1.0 - strength))
     }
 
     /// Returns the color of replicas that are being transferred.
-    pub fn moving(&self) -> Color {
+    pub fn transfer_color(&self) -> Color {
         let light = self.background == Background::Light;
-        self.exact(if light { [30, 100, 160] } else { [160, 220, 255] })
+        self.nearest_color(if light { [30, 100, 160] } else { [160, 220, 255] })
     }
 
-    fn ground(&self) -> [u8; 3] {
+    fn background_rgb(&self) -> [u8; 3] {
         match self.background {
             Background::Light => [250, 250, 248],
             Background::Dark => [22, 24, 28],
@@ -123,7 +128,7 @@ impl Theme {
     }
 
     /// Converts an RGB value to the nearest color in the palette.
-    fn exact(&self, rgb: [u8; 3]) -> Color {
+    fn nearest_color(&self, rgb: [u8; 3]) -> Color {
         let [r, g, b] = rgb;
         if self.palette == Palette::Rgb {
             return Color::Rgb(r, g, b);
@@ -160,13 +165,13 @@ impl Theme {
         }
         for cell in &mut buf.content {
             if !cell.symbol().is_ascii() {
-                let plain = ascii(cell.symbol());
+                let plain = to_ascii(cell.symbol());
                 cell.set_char(plain);
             }
         }
     }
 
-    fn of(&self, dark: Colors, unknown: Colors, light: Colors) -> Style {
+    fn pick_color(&self, dark: Colors, unknown: Colors, light: Colors) -> Style {
         let [ansi16, indexed, rgb] = match self.background {
             Background::Dark => dark,
             Background::Unknown => unknown,
@@ -202,12 +207,12 @@ fn gcd(a: usize, b: usize) -> usize {
 }
 
 /// Returns the symbol for a severity.
-pub fn sign(level: Level) -> &'static str {
+pub fn symbol(level: Severity) -> &'static str {
     match level {
-        Level::Ok => "·",
-        Level::Unknown => "?",
-        Level::Warn => "▲",
-        Level::Critical => "✖",
+        Severity::Ok => "·",
+        Severity::Unknown => "?",
+        Severity::Warn => "▲",
+        Severity::Critical => "✖",
     }
 }
 
@@ -217,7 +222,7 @@ pub const MOVING: &str = "»";
 /// The sparkline bars, from lowest to highest.
 pub const SPARKS: [&str; 8] = ["▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
-fn ascii(symbol: &str) -> char {
+fn to_ascii(symbol: &str) -> char {
     const SPARKS_ASCII: [char; 8] = ['_', '.', ':', '-', '=', '+', '*', '#'];
     if let Some(height) = SPARKS.iter().position(|spark| *spark == symbol) {
         return SPARKS_ASCII[height];

@@ -1,7 +1,7 @@
 //! Tests of the kvtop binary, run from scripts and in a terminal.
 
 use crate::fixture::Scene;
-use crate::fixture::server::{Fake, cluster};
+use crate::fixture::server::{FakeNode, cluster};
 use crate::session::Session;
 use clap::CommandFactory;
 use rustix::process::Signal;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// Returns an address that refuses connections. This process holds the port, so nothing else can
 /// listen there.
-fn dead() -> &'static str {
+fn refusing_address() -> &'static str {
     static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(|| {
         let socket = TcpSocket::new_v4().expect("failed to create a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("failed to bind a loopback port");
@@ -36,16 +36,20 @@ fn kvtop(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    told(kvtop(args).output().expect("failed to run kvtop"))
+    split_output(kvtop(args).output().expect("failed to run kvtop"))
 }
 
 /// Starts kvtop, so that several runs can wait for their samples concurrently.
 fn start(mut command: Command) -> impl FnOnce() -> (Option<i32>, String, String) {
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start kvtop");
-    || told(child.wait_with_output().expect("failed to wait for kvtop"))
+    let child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to start kvtop");
+    || split_output(child.wait_with_output().expect("failed to wait for kvtop"))
 }
 
-fn told(output: Output) -> (Option<i32>, String, String) {
+fn split_output(output: Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is valid UTF-8");
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
@@ -86,43 +90,50 @@ fn bad_usage_exits_2() {
 }
 
 #[test]
-fn no_node_exits_6_at_once_and_leaves_stdout_alone() {
+fn unreachable_cluster_exits_6_promptly_with_empty_stdout() {
     for args in [&["--once"][..], &["--once", "-o", "json"], &[]] {
         // Try three times. A stalled machine may fail one attempt, but waiting for the 5 s timeout
         // would fail all of them.
-        let at_once = || {
+        let exits_promptly = || {
             let begun = Instant::now();
-            let (code, out, err) = run(&[args, &["--endpoint", dead()]].concat());
+            let (code, out, err) = run(&[args, &["--endpoint", refusing_address()]].concat());
             assert_eq!((code, out.as_str()), (Some(6), ""), "{args:?}");
-            assert!(err.starts_with(&format!("kvtop: no node reachable: {} ", dead())), "{err}");
+            assert!(
+                err.starts_with(&format!("kvtop: no node reachable: {} ", refusing_address())),
+                "{err}"
+            );
             begun.elapsed() < Duration::from_secs(4)
         };
-        assert!((0..3).any(|_| at_once()), "{args:?}");
+        assert!((0..3).any(|_| exits_promptly()), "{args:?}");
     }
 }
 
 #[test]
-fn exit_codes_are_right_where_nothing_can_be_said() {
-    let full = || std::fs::File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
-    for (args, expected) in [(&["--endpoint", dead()][..], 6), (&["--profile", "none"], 2)] {
+fn exit_codes_are_correct_when_stderr_is_unwritable() {
+    let full = || {
+        std::fs::File::options().write(true).open("/dev/full").expect("failed to open /dev/full")
+    };
+    for (args, expected) in
+        [(&["--endpoint", refusing_address()][..], 6), (&["--profile", "none"], 2)]
+    {
         let ended = kvtop(args).stderr(full()).status().expect("failed to run kvtop");
         assert_eq!(ended.code(), Some(expected), "{args:?}");
     }
 }
 
 #[test]
-fn variables_that_are_set_to_nothing_count_as_absent() {
+fn empty_environment_variables_count_as_unset() {
     let command = kvtop::args::Args::command();
     let variables = command.get_arguments().filter_map(|arg| arg.get_env());
     let mut kvtop = kvtop(&["--once"]);
     // The default port may belong to another process.
-    kvtop.envs(variables.map(|name| (name, ""))).args(["--endpoint", dead()]);
-    let (code, _, err) = told(kvtop.output().expect("failed to run kvtop"));
+    kvtop.envs(variables.map(|name| (name, ""))).args(["--endpoint", refusing_address()]);
+    let (code, _, err) = split_output(kvtop.output().expect("failed to run kvtop"));
     assert_eq!(code, Some(6), "{err}");
 }
 
 #[test]
-fn once_prints_a_frame_and_exits_by_the_verdict() {
+fn once_prints_a_frame_and_exit_code_reflects_health() {
     let (fakes, _scene) = cluster(&[]);
     let once = ["--once", "--endpoint", &fakes[0].address, "--interval", "0.5s"];
     let healthy = start(kvtop(&once));
@@ -150,14 +161,18 @@ fn once_prints_a_frame_and_exits_by_the_verdict() {
     let facts: serde_json::Value = serde_json::from_str(&out).expect("the output is valid JSON");
     assert_eq!(facts["verdict"]["level"], "DEGRADED");
     assert_eq!(facts["nodes"][0]["name"], "n2");
-    assert_eq!(facts["nodes"][0]["gets_per_s"], serde_json::Value::Null, "an unknown rate must be null, not 0");
+    assert_eq!(
+        facts["nodes"][0]["gets_per_s"],
+        serde_json::Value::Null,
+        "an unknown rate must be null, not 0"
+    );
     assert!(facts["requests"]["gets_per_s"].as_f64().is_some_and(|rate| rate > 0.0), "{facts}");
 }
 
 #[test]
-fn once_shows_any_view_with_all_it_asks_for() {
+fn once_waits_for_the_details_of_the_view() {
     let (fakes, scene) = cluster(&[]);
-    scene.send_modify(|scene| Arc::make_mut(scene).draining = vec![2]);
+    scene.send_modify(|scene| Arc::make_mut(scene).catching_up = vec![2]);
     let once = ["--once", "--endpoint", &fakes[0].address, "--interval", "0.5s", "--view"];
     let [lag, nodes, facts] =
         [&["lag", "--size", "120x40"][..], &["nodes"], &["lag", "-o", "json"]]
@@ -179,10 +194,10 @@ fn once_shows_any_view_with_all_it_asks_for() {
 }
 
 #[test]
-fn once_shows_who_holds_what_and_what_moves() {
+fn once_shows_placement_and_transfers() {
     let ((idle, _scene), (growing, scene)) = (cluster(&[]), cluster(&[]));
     scene.send_modify(|scene| Arc::make_mut(scene).joining = vec![3]);
-    let once = |fake: &Fake, view: &[&str]| {
+    let once = |fake: &FakeNode, view: &[&str]| {
         start(kvtop(
             &[&["--once", "--endpoint", &fake.address, "--interval", "0.5s", "--view"], view]
                 .concat(),
@@ -206,30 +221,33 @@ fn once_shows_who_holds_what_and_what_moves() {
 }
 
 #[test]
-fn views_change_by_key_and_back() {
+fn number_keys_switch_views() {
     let (fakes, _scene) = cluster(&[2]);
-    let session = Session::start(&fakes[0].address, &[]).shows("prod-eu");
-    let session = session.types("3").shows("[3Lag]").shows("Anti-entropy");
-    let session = session.types("j\r").shows("Load as of").shows("live elsewhere");
-    let session = session.types("2").shows("[2Ring]").shows("1st 2nd 3rd replica");
-    let session = session.types("7").shows("[7Moves]").shows("op-7c10e2aa");
-    let out = session.types("1").shows("[1Overview]").types("q").exits(0);
-    assert!(given_back(&out));
+    let session = Session::start(&fakes[0].address, &[]).wait_for("prod-eu");
+    let session = session.type_keys("3").wait_for("[3Lag]").wait_for("Anti-entropy");
+    let session = session.type_keys("j\r").wait_for("Load as of").wait_for("live elsewhere");
+    let session = session.type_keys("2").wait_for("[2Ring]").wait_for("1st 2nd 3rd replica");
+    let session = session.type_keys("7").wait_for("[7Moves]").wait_for("op-7c10e2aa");
+    let out = session.type_keys("1").wait_for("[1Overview]").type_keys("q").expect_exit(0);
+    assert!(is_terminal_restored(&out));
 }
 
 #[test]
-fn a_reader_that_left_is_no_error() {
+fn broken_pipe_is_not_an_error() {
     let (fakes, _scene) = cluster(&[]);
     let args = ["--once", "--endpoint", &fakes[0].address, "--for", "0s", "--interval", "0.25s"];
-    let mut child =
-        kvtop(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start kvtop");
+    let mut child = kvtop(&args)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to start kvtop");
     drop(child.stdout.take());
-    let (code, _, err) = told(child.wait_with_output().expect("failed to wait for kvtop"));
+    let (code, _, err) = split_output(child.wait_with_output().expect("failed to wait for kvtop"));
     assert_eq!((code, err.as_str()), (Some(0), ""));
 }
 
 #[test]
-fn without_a_terminal_it_is_one_frame_and_a_hint() {
+fn without_a_terminal_one_frame_and_a_hint_are_printed() {
     let (fakes, _scene) = cluster(&[]);
     let (code, out, err) = run(&["--endpoint", &fakes[0].address, "--interval", "0.25s"]);
     assert_eq!(code, Some(0));
@@ -237,47 +255,56 @@ fn without_a_terminal_it_is_one_frame_and_a_hint() {
     assert!(err.contains("--once"), "{err}");
 }
 
-fn given_back(out: &str) -> bool {
+fn is_terminal_restored(out: &str) -> bool {
     out.contains("\x1b[?1049h") && out.contains("\x1b[?1049l") && out.contains("\x1b[?25h")
 }
 
 #[test]
-fn q_answers_at_once_even_when_nothing_is_reachable() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+fn q_quits_immediately_when_no_node_is_reachable() {
+    let listener =
+        std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
     let unresponsive = listener.local_addr().expect("the listener is bound").to_string();
-    for (keys, endpoint) in [("q", dead()), ("\x03", dead()), (" q", &unresponsive)] {
+    for (keys, endpoint) in
+        [("q", refusing_address()), ("\x03", refusing_address()), (" q", &unresponsive)]
+    {
         // Try three times. A stalled machine may fail one attempt, but waiting for a response would
         // fail all of them.
-        let at_once = || {
-            let session = Session::start(endpoint, &[]).shows("connecting");
+        let exits_promptly = || {
+            let session = Session::start(endpoint, &[]).wait_for("connecting");
             let begun = Instant::now();
-            let out = session.types(keys).exits(0);
+            let out = session.type_keys(keys).expect_exit(0);
             let took = begun.elapsed();
-            assert!(given_back(&out), "{out}");
+            assert!(is_terminal_restored(&out), "{out}");
             took < Duration::from_secs(1)
         };
-        assert!((0..3).any(|_| at_once()), "{keys:?}");
+        assert!((0..3).any(|_| exits_promptly()), "{keys:?}");
     }
 }
 
 #[test]
-fn a_signal_ends_it_and_gives_the_terminal_back() {
+fn signal_exits_and_restores_the_terminal() {
     for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129)] {
-        let out = Session::start(dead(), &[]).shows("connecting").signal(signal).exits(code);
-        assert!(given_back(&out), "{signal:?}: {out}");
+        let out = Session::start(refusing_address(), &[])
+            .wait_for("connecting")
+            .signal(signal)
+            .expect_exit(code);
+        assert!(is_terminal_restored(&out), "{signal:?}: {out}");
     }
 }
 
 #[test]
-fn a_panic_gives_the_terminal_back() {
-    let out = Session::start(dead(), &[("KVTOP_TEST_PANIC", "1")]).exits(101);
-    assert!(given_back(&out), "{out}");
+fn panic_restores_the_terminal() {
+    let out = Session::start(refusing_address(), &[("KVTOP_TEST_PANIC", "1")]).expect_exit(101);
+    assert!(is_terminal_restored(&out), "{out}");
     let (_, after) = out.split_once("\x1b[?1049l").expect("kvtop leaves the alternate screen");
-    assert!(after.contains("KVTOP_TEST_PANIC"), "the panic message must be on the normal screen: {out}");
+    assert!(
+        after.contains("KVTOP_TEST_PANIC"),
+        "the panic message must be on the normal screen: {out}"
+    );
 }
 
 /// Returns whether the output contains an SGR sequence that sets a color.
-fn coloured(out: &str) -> bool {
+fn has_color(out: &str) -> bool {
     let sequences = out.split("\x1b[").filter_map(|rest| {
         let end = rest.find(|c: char| c.is_ascii_alphabetic())?;
         rest[end..].starts_with('m').then(|| &rest[..end])
@@ -288,12 +315,15 @@ fn coloured(out: &str) -> bool {
 }
 
 #[test]
-fn without_colour_the_selection_is_still_reversed() {
+fn selection_is_highlighted_without_color() {
     let (fakes, _scene) = cluster(&[2]);
-    let session = Session::start(&fakes[0].address, &[("NO_COLOR", "1")]).shows("prod-eu");
-    let out = session.types("j").shows("\x1b[7m>").types("q").exits(0);
-    assert!(!out.contains("\x1b[m") && !out.contains("\x1b[;m"), "a full reset would erase the selection");
-    assert!(!coloured(&out), "{out:?}");
+    let session = Session::start(&fakes[0].address, &[("NO_COLOR", "1")]).wait_for("prod-eu");
+    let out = session.type_keys("j").wait_for("\x1b[7m>").type_keys("q").expect_exit(0);
+    assert!(
+        !out.contains("\x1b[m") && !out.contains("\x1b[;m"),
+        "a full reset would erase the selection"
+    );
+    assert!(!has_color(&out), "{out:?}");
 }
 
 /// Serves a fake cluster for manual testing. Run `cargo test -p kvtop --test ui serve -- --ignored
@@ -304,8 +334,8 @@ fn without_colour_the_selection_is_still_reversed() {
 fn serve() {
     let nodes = std::env::var("NODES").ok().and_then(|nodes| nodes.parse().ok()).unwrap_or(3);
     let (sender, scene) = watch::channel(Arc::new(Scene::new(nodes, &[])));
-    let fakes: Vec<Fake> = (1..=nodes)
-        .map(|node| Fake::start(&format!("127.0.0.1:{}", 7500 + node), node, scene.clone()))
+    let fakes: Vec<FakeNode> = (1..=nodes)
+        .map(|node| FakeNode::start(&format!("127.0.0.1:{}", 7500 + node), node, scene.clone()))
         .collect();
     let addresses: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
     for half_minute in 0..10 {

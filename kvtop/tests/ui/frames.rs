@@ -1,6 +1,8 @@
 //! Snapshot and rendering tests for every view at every layout size.
 
-use crate::fixture::{Scene, connecting, draw, followed, followed_closely, sample, stale, text};
+use crate::fixture::{
+    Scene, app_with_details, app_with_samples, connecting, draw, sample, stale, text,
+};
 use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::{Action, BINDINGS};
@@ -13,9 +15,9 @@ const SIZES: [(u16, u16); 6] = [(120, 40), (80, 24), (60, 15), (40, 10), (20, 5)
 fn scenes() -> Vec<(&'static str, App)> {
     vec![
         ("connecting", connecting()),
-        ("healthy-3", followed(&Scene::new(3, &[]), 75)),
-        ("degraded-3", followed(&Scene::new(3, &[2]), 75)),
-        ("degraded-12", followed(&Scene::new(12, &[7]), 75)),
+        ("healthy-3", app_with_samples(&Scene::new(3, &[]), 75)),
+        ("degraded-3", app_with_samples(&Scene::new(3, &[2]), 75)),
+        ("degraded-12", app_with_samples(&Scene::new(12, &[7]), 75)),
         ("stale-12", stale()),
     ]
 }
@@ -25,8 +27,8 @@ static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(views);
 
 fn views() -> Vec<(String, App)> {
     let scenes = [
-        ("healthy-3", followed_closely(&Scene::new(3, &[]), 75), "n2"),
-        ("degraded-12", followed_closely(&Scene::troubled(), 75), "n7"),
+        ("healthy-3", app_with_details(&Scene::new(3, &[]), 75), "n2"),
+        ("degraded-12", app_with_details(&Scene::troubled(), 75), "n7"),
         ("stale-12", stale(), "n7"),
     ];
     let mut views = Vec::new();
@@ -36,9 +38,9 @@ fn views() -> Vec<(String, App)> {
             press(&mut app, &[action]);
             views.push((format!("{view}-{scene}"), app));
         }
-        views.push((format!("node-{scene}"), opened(app, name)));
+        views.push((format!("node-{scene}"), open_node(app, name)));
     }
-    let troubled = followed_closely(&Scene::troubled(), 75);
+    let troubled = app_with_details(&Scene::troubled(), 75);
     for (view, action) in
         [("keyspaces", Action::Keyspaces), ("requests", Action::Requests), ("log", Action::Log)]
     {
@@ -49,18 +51,18 @@ fn views() -> Vec<(String, App)> {
     let mut app = connecting();
     press(&mut app, &[Action::Lag]);
     views.push(("lag-connecting".into(), app));
-    views.extend(changes());
+    views.extend(ring_and_moves_views());
     views
 }
 
 /// Returns the ring and moves views for busy, idle and empty scenes.
-fn changes() -> Vec<(String, App)> {
+fn ring_and_moves_views() -> Vec<(String, App)> {
     let scenes = [
-        ("healthy-3", followed_closely(&Scene::new(3, &[]), 75)),
-        ("degraded-12", followed_closely(&Scene::troubled(), 75)),
-        ("growing-15", followed_closely(&Scene::growing(), 75)),
-        ("many-100", followed_closely(&Scene { bits: 12, ..Scene::new(100, &[23, 61]) }, 3)),
-        ("untold-12", followed(&Scene::new(12, &[]), 75)),
+        ("healthy-3", app_with_details(&Scene::new(3, &[]), 75)),
+        ("degraded-12", app_with_details(&Scene::troubled(), 75)),
+        ("growing-15", app_with_details(&Scene::growing(), 75)),
+        ("many-100", app_with_details(&Scene { bits: 12, ..Scene::new(100, &[23, 61]) }, 3)),
+        ("untold-12", app_with_samples(&Scene::new(12, &[]), 75)),
         ("connecting", connecting()),
     ];
     let views = [("ring", Action::Ring), ("moves", Action::Moves)];
@@ -79,8 +81,8 @@ fn changes() -> Vec<(String, App)> {
 }
 
 /// Opens the detail view of the named node.
-fn opened(mut app: App, name: &str) -> App {
-    let node = app.nodes().into_iter().find(|node| node.seen.name == name);
+fn open_node(mut app: App, name: &str) -> App {
+    let node = app.nodes().into_iter().find(|node| node.view.name == name);
     app.selected = node.map(|node| node.uid.clone());
     press(&mut app, &[Action::Nodes, Action::Enter]);
     app
@@ -93,7 +95,7 @@ fn press(app: &mut App, actions: &[Action]) {
 }
 
 #[test]
-fn every_scene_at_every_size() {
+fn overview_matches_snapshots_at_every_size() {
     for (scene, app) in scenes() {
         for (width, height) in SIZES {
             let frame = text(&draw(&app, &Theme::MONO, width, height));
@@ -103,7 +105,7 @@ fn every_scene_at_every_size() {
 }
 
 #[test]
-fn every_other_view_at_every_size() {
+fn other_views_match_snapshots_at_every_size() {
     for (view, app) in VIEWS.clone() {
         for (width, height) in SIZES {
             let frame = text(&draw(&app, &Theme::MONO, width, height));
@@ -113,11 +115,11 @@ fn every_other_view_at_every_size() {
 }
 
 #[test]
-fn a_large_screen_is_used() {
+fn views_fill_a_large_screen() {
     let (mut healthy, mut degraded, mut growing) = (
-        followed_closely(&Scene::new(3, &[]), 600),
-        followed_closely(&Scene::troubled(), 600),
-        followed_closely(&Scene::growing(), 600),
+        app_with_details(&Scene::new(3, &[]), 600),
+        app_with_details(&Scene::troubled(), 600),
+        app_with_details(&Scene::growing(), 600),
     );
     let views = [("overview", Action::Overview), ("ring", Action::Ring), ("nodes", Action::Nodes)];
     for (scene, app) in
@@ -132,19 +134,19 @@ fn a_large_screen_is_used() {
 }
 
 #[test]
-fn other_nodes_of_a_troubled_cluster() {
-    let app = followed_closely(&Scene::troubled(), 75);
+fn syncing_and_unknown_node_details_match_snapshots() {
+    let app = app_with_details(&Scene::troubled(), 75);
     for name in ["n4", "n9"] {
-        let frame = text(&draw(&opened(app.clone(), name), &Theme::MONO, 80, 24));
+        let frame = text(&draw(&open_node(app.clone(), name), &Theme::MONO, 80, 24));
         insta::assert_snapshot!(format!("node-{name}-80x24"), frame);
     }
 }
 
 #[test]
-fn lag_that_is_not_known_is_never_0() {
-    let mut app = followed_closely(&Scene::troubled(), 75);
+fn unknown_lag_is_never_shown_as_zero() {
+    let mut app = app_with_details(&Scene::troubled(), 75);
     press(&mut app, &[Action::Lag]);
-    let order: Vec<_> = app.nodes().iter().map(|node| node.seen.name.clone()).collect();
+    let order: Vec<_> = app.nodes().iter().map(|node| node.view.name.clone()).collect();
     assert_eq!(order[..3], ["n4", "n7", "n1"], "the worst lag must come first, then unknown lag");
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let row = |name: &str| {
@@ -158,12 +160,15 @@ fn lag_that_is_not_known_is_never_0() {
 }
 
 #[test]
-fn lag_that_drains_says_how_fast_and_how_long() {
-    let mut app = followed_closely(&Scene { draining: vec![2], ..Scene::new(3, &[]) }, 75);
+fn draining_lag_shows_rate_and_eta() {
+    let mut app = app_with_details(&Scene { catching_up: vec![2], ..Scene::new(3, &[]) }, 75);
     press(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
-    assert!(frame.contains("-40/s") && frame.contains("1m25s"), "3,400 keys at 40 per second: {frame}");
-    app = followed_closely(&Scene { draining: vec![2], ..Scene::new(3, &[]) }, 170);
+    assert!(
+        frame.contains("-40/s") && frame.contains("1m25s"),
+        "3,400 keys at 40 per second: {frame}"
+    );
+    app = app_with_details(&Scene { catching_up: vec![2], ..Scene::new(3, &[]) }, 170);
     press(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     assert!(
@@ -173,17 +178,17 @@ fn lag_that_drains_says_how_fast_and_how_long() {
 }
 
 #[test]
-fn a_node_opens_and_closes_where_it_was_opened() {
-    let mut app = followed(&Scene::new(12, &[7]), 5);
+fn closing_node_details_returns_to_previous_view() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     press(&mut app, &[Action::Lag, Action::Down, Action::Enter]);
     assert_eq!(app.screen, kvtop::app::Screen::Node);
     let first = app.selected.clone();
     press(&mut app, &[Action::Down]);
     assert_ne!(app.selected, first, "the next node must be selected");
-    press(&mut app, &[Action::Release]);
+    press(&mut app, &[Action::Escape]);
     assert_eq!(app.screen, kvtop::app::Screen::Lag);
     assert!(app.selected.is_some());
-    press(&mut app, &[Action::Release, Action::Overview]);
+    press(&mut app, &[Action::Escape, Action::Overview]);
     assert_eq!(app.selected, None);
     // The detail view closes when its node leaves the cluster.
     press(&mut app, &[Action::Last, Action::Enter]);
@@ -192,8 +197,8 @@ fn a_node_opens_and_closes_where_it_was_opened() {
 }
 
 #[test]
-fn a_selected_node_the_help_and_ascii() {
-    let mut app = followed(&Scene::new(12, &[7]), 75);
+fn selection_help_and_ascii_mode_match_snapshots() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 75);
     let ascii = Theme { ascii: true, ..Theme::MONO };
     let frame = text(&draw(&app, &ascii, 80, 24));
     assert!(frame.is_ascii());
@@ -205,7 +210,7 @@ fn a_selected_node_the_help_and_ascii() {
 }
 
 #[test]
-fn colour_adds_nothing() {
+fn text_is_identical_with_and_without_color() {
     let scenes = scenes().into_iter().map(|(scene, app)| (scene.to_owned(), app));
     for (scene, app) in scenes.chain(VIEWS.clone()) {
         for (width, height) in SIZES {
@@ -228,22 +233,22 @@ fn colour_adds_nothing() {
 }
 
 #[test]
-fn a_healthy_cluster_has_no_colour_and_a_degraded_one_has() {
+fn only_a_degraded_cluster_is_drawn_in_color() {
     let theme = Theme { palette: Palette::Rgb, ..Theme::MONO };
     let coloured = |app: &App| {
         draw(app, &theme, 80, 24).content.iter().filter(|cell| cell.fg != Color::Reset).count()
     };
-    assert_eq!(coloured(&followed(&Scene::new(3, &[]), 75)), 0);
-    assert!(coloured(&followed(&Scene::new(3, &[2]), 75)) > 20);
+    assert_eq!(coloured(&app_with_samples(&Scene::new(3, &[]), 75)), 0);
+    assert!(coloured(&app_with_samples(&Scene::new(3, &[2]), 75)) > 20);
 }
 
 #[test]
-fn the_selected_row_has_a_mark_and_is_reversed() {
+fn selected_row_is_marked_and_highlighted() {
     for (width, height) in [(120, 40), (80, 24), (60, 15), (40, 10)] {
-        let mut app = followed(&Scene::new(12, &[7]), 5);
+        let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
         for step in 0..12 {
             press(&mut app, &[Action::Down]);
-            let name = app.nodes()[step].seen.name.clone();
+            let name = app.nodes()[step].view.name.clone();
             let buf = draw(&app, &Theme::MONO, width, height);
             let rows = buf.content.chunks(usize::from(width)).skip(1);
             let mut selected = rows
@@ -261,22 +266,22 @@ fn the_selected_row_has_a_mark_and_is_reversed() {
 
 #[test]
 fn the_selection_follows_the_node_and_rows_do_not_jump() {
-    let mut app = followed(&Scene::new(12, &[]), 3);
+    let mut app = app_with_samples(&Scene::new(12, &[]), 3);
     press(&mut app, &[Action::First, Action::Down]);
     let order =
-        |app: &App| app.nodes().iter().map(|node| node.seen.name.clone()).collect::<Vec<_>>();
+        |app: &App| app.nodes().iter().map(|node| node.view.name.clone()).collect::<Vec<_>>();
     let (before, selected) = (order(&app), app.selected.clone());
     sample(&mut app, Scene::new(12, &[9]).view(4), crate::fixture::START + 4_000);
     assert_eq!(order(&app), before);
     assert_eq!(app.selected, selected);
-    press(&mut app, &[Action::Release]);
+    press(&mut app, &[Action::Escape]);
     assert_eq!(order(&app)[0], "n9", "unhealthy nodes must come first again");
 }
 
 #[test]
-fn a_held_picture_stands_still_and_rates_go_on_behind_it() {
+fn paused_display_is_frozen_while_sampling_continues() {
     let scene = Scene::new(3, &[]);
-    let mut app = followed(&scene, 10);
+    let mut app = app_with_samples(&scene, 10);
     press(&mut app, &[Action::Pause]);
     let body =
         |app: &App| text(&draw(app, &Theme::MONO, 80, 24)).split_once('\n').unwrap().1.to_owned();
@@ -286,15 +291,15 @@ fn a_held_picture_stands_still_and_rates_go_on_behind_it() {
     }
     assert_eq!(body(&app), held);
     press(&mut app, &[Action::Pause]);
-    let rates = app.cluster().unwrap().totals().0.unwrap();
+    let rates = app.cluster().unwrap().total_rates().0.unwrap();
     assert!((rates.gets - 366.0).abs() < 366.0, "no jump after the pause: {}", rates.gets);
-    assert_eq!(app.cluster().unwrap().history.known(), 29);
+    assert_eq!(app.cluster().unwrap().history.points_with_rates(), 29);
 }
 
 #[test]
 fn a_node_without_fresh_counters_is_unknown_and_not_counted() {
     let scene = Scene::new(3, &[]);
-    let mut app = followed(&scene, 10);
+    let mut app = app_with_samples(&scene, 10);
     for second in 11..20 {
         let mut view = scene.view(second);
         view.nodes[0].stats_at_ms = crate::fixture::START + 10_000;
@@ -302,7 +307,7 @@ fn a_node_without_fresh_counters_is_unknown_and_not_counted() {
     }
     let cluster = app.cluster().unwrap();
     assert!(cluster.nodes[0].load.is_none());
-    assert_eq!(cluster.totals().1, 2);
+    assert_eq!(cluster.total_rates().1, 2);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("2/3 nodes"), "{frame}");
 }
@@ -313,13 +318,17 @@ fn the_help_lists_every_key() {
     press(&mut app, &[Action::Help]);
     let help = text(&draw(&app, &Theme::MONO, 80, 40));
     for binding in &BINDINGS {
-        assert!(help.contains(binding.keys) && help.contains(binding.does), "{}", binding.keys);
+        assert!(
+            help.contains(binding.keys) && help.contains(binding.description),
+            "{}",
+            binding.keys
+        );
     }
 }
 
 #[test]
-fn a_narrow_table_leaves_columns_out_and_cuts_no_number() {
-    let app = followed(&Scene::new(12, &[7]), 20);
+fn narrow_table_drops_columns_without_truncating_numbers() {
+    let app = app_with_samples(&Scene::new(12, &[7]), 20);
     let rows = |width: u16| {
         let frame = text(&draw(&app, &Theme::MONO, width, 40));
         let rows = frame.lines().filter(|line| line.contains(" · up ") || line.contains("✖ down"));
@@ -336,10 +345,10 @@ fn a_narrow_table_leaves_columns_out_and_cuts_no_number() {
 }
 
 #[test]
-fn a_thousand_nodes_are_drawn_in_no_time_by_every_view() {
+fn views_render_a_thousand_nodes_quickly() {
     let scene =
         Scene { joining: (990..=1_000).collect(), bits: 15, ..Scene::new(1_000, &[7, 700]) };
-    let app = followed_closely(&scene, 1);
+    let app = app_with_details(&scene, 1);
     let views = [Action::Overview, Action::Ring, Action::Nodes, Action::Moves, Action::Requests];
     for action in views {
         let mut app = app.clone();
@@ -363,11 +372,15 @@ fn a_thousand_nodes_are_drawn_in_no_time_by_every_view() {
 }
 
 #[test]
-fn nodes_on_their_way_are_marked_and_come_first() {
-    let mut app = followed_closely(&Scene::growing(), 75);
+fn joining_nodes_are_marked_and_sorted_first() {
+    let mut app = app_with_details(&Scene::growing(), 75);
     press(&mut app, &[Action::Ring]);
-    let order: Vec<_> = app.nodes().iter().map(|node| node.seen.name.clone()).collect();
-    assert_eq!(order[..4], ["n13", "n14", "n15", "n1"], "joining nodes come first, then the most unbalanced");
+    let order: Vec<_> = app.nodes().iter().map(|node| node.view.name.clone()).collect();
+    assert_eq!(
+        order[..4],
+        ["n13", "n14", "n15", "n1"],
+        "joining nodes come first, then the most unbalanced"
+    );
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     let row = frame.lines().find(|line| line.contains("│ n13 ")).expect("the node has a row");
     assert!(row.contains("n13 »") && row.contains("0.0  4.0   6.7"), "before, now, after: {row}");
@@ -377,21 +390,21 @@ fn nodes_on_their_way_are_marked_and_come_first() {
 }
 
 #[test]
-fn a_node_that_is_no_member_any_more_is_named_until_it_has_nothing_left() {
-    let mut app = followed(&Scene::new(12, &[]), 3);
+fn removed_node_is_shown_while_it_hands_off_data() {
+    let mut app = app_with_samples(&Scene::new(12, &[]), 3);
     let mut ops = Scene::growing().ops(3);
     let leaves = &mut ops.ops[0].nodes[12];
     (leaves.share_before, leaves.share_now, leaves.share_after) = (0.1, 0.07, 0.0);
     ops.ops[0].nodes.truncate(13);
-    app.update(Event::Feed(kvtop::event::Feed::Ops(Box::new(ops))), app.now);
+    app.update(Event::Feed(kvtop::event::FeedEvent::Ops(Box::new(ops))), app.now);
     press(&mut app, &[Action::Ring]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("» n13 leaving, at 7.0%"), "{frame}");
 }
 
 #[test]
-fn what_is_stuck_names_partition_nodes_step_and_reason() {
-    let mut app = followed_closely(&Scene::growing(), 75);
+fn stuck_transfer_shows_partition_nodes_step_and_reason() {
+    let mut app = app_with_details(&Scene::growing(), 75);
     press(&mut app, &[Action::Moves]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     for words in ["#30 n4 → n13 sync: n4: disk queue full, and 2 more", "▲ 3 stuck", "57.1/91.6GiB"]
@@ -399,48 +412,54 @@ fn what_is_stuck_names_partition_nodes_step_and_reason() {
         assert!(frame.contains(words), "{words}: {frame}");
     }
     // Stale details must not be shown as current.
-    let mut app = followed_closely(&Scene::growing(), 75);
+    let mut app = app_with_details(&Scene::growing(), 75);
     press(&mut app, &[Action::Moves]);
     for second in 76..90 {
         let view = Scene::growing().view(second);
         sample(&mut app, view, crate::fixture::START + second * 1_000);
     }
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("op-7f3a1b2c") && frame.contains("waiting for progress details"), "{frame}");
+    assert!(
+        frame.contains("op-7f3a1b2c") && frame.contains("waiting for progress details"),
+        "{frame}"
+    );
 }
 
 #[test]
-fn pairs_scroll_and_end_where_they_end() {
-    let mut app = followed_closely(&Scene::growing(), 75);
+fn transfer_list_scrolls_and_stops_at_its_end() {
+    let mut app = app_with_details(&Scene::growing(), 75);
     press(&mut app, &[Action::Moves, Action::Down, Action::Down]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("more pairs, 2 above"), "{frame}");
     press(&mut app, &[Action::Last, Action::Down, Action::Enter]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("n3   → n15") && frame.contains("done"), "the last pair must be visible: {frame}");
+    assert!(
+        frame.contains("n3   → n15") && frame.contains("done"),
+        "the last pair must be visible: {frame}"
+    );
     press(&mut app, &[Action::First]);
-    assert_eq!(app.moves_from, 0);
+    assert_eq!(app.moves_scroll, 0);
     assert_eq!(app.selected, None, "scrolling must not select a node");
 }
 
 #[test]
-fn a_layout_is_asked_for_only_when_the_cluster_names_another() {
-    let mut app = followed(&Scene::new(3, &[]), 3);
+fn layout_is_requested_only_when_its_id_changes() {
+    let mut app = app_with_samples(&Scene::new(3, &[]), 3);
     press(&mut app, &[Action::Ring]);
-    assert!(app.wants().layout && app.wants().ops);
-    app = followed_closely(&Scene::new(3, &[]), 3);
+    assert!(app.required_details().layout && app.required_details().ops);
+    app = app_with_details(&Scene::new(3, &[]), 3);
     press(&mut app, &[Action::Ring]);
-    assert!(!app.wants().layout && app.wants().ops);
+    assert!(!app.required_details().layout && app.required_details().ops);
     let mut view = Scene::new(3, &[]).view(4);
     view.layout = Some(proto::v1::LayoutRef { id: vec![8; 16].into(), depth: 119 });
     sample(&mut app, view, crate::fixture::START + 4_000);
-    assert!(app.wants().layout);
+    assert!(app.required_details().layout);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("outdated layout"), "{frame}");
 }
 
 #[test]
-fn a_thousand_nodes_are_no_burden() {
+fn samples_of_a_thousand_nodes_are_processed_quickly() {
     let scene = Scene::new(1_000, &[7, 700]);
     let views = [scene.view(0), scene.view(1), scene.view(2)];
     let begun = std::time::Instant::now();
@@ -450,7 +469,7 @@ fn a_thousand_nodes_are_no_burden() {
     }
     press(&mut app, &[Action::Last]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
-    let last = app.nodes()[999].seen.name.clone();
+    let last = app.nodes()[999].view.name.clone();
     assert!(frame.contains(&format!(">{last} ")), "{frame}");
     // Release builds take a few milliseconds. This generous limit still detects superlinear growth
     // in debug builds on a busy machine.

@@ -2,9 +2,9 @@
 
 use crate::fixture::{START, Scene, draw, plan, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use kvtop::app::{App, Effect, Rights, Screen};
-use kvtop::change::Answer;
-use kvtop::event::{Event, Feed};
+use kvtop::app::{App, Effect, Permissions, Screen};
+use kvtop::change::AdminResponse;
+use kvtop::event::{Event, FeedEvent};
 use kvtop::view;
 use kvtop::view::theme::{Background, Palette, Theme};
 use proptest::prelude::*;
@@ -66,7 +66,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Corrupts a cluster view with missing fields, unusual names and nonsensical numbers, since a node
 /// could send anything.
-fn garbled(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterView {
+fn garble_view(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterView {
     let bit = |n: u8| how >> n & 1 == 1;
     if bit(0) {
         view.verdict = None;
@@ -151,7 +151,7 @@ fn apply(app: &mut App, step: Step) -> Effect {
     let now = app.now;
     match step {
         Step::Key(key) => {
-            let event = Event::of_key(key, app.typing());
+            let event = Event::from_key(key, app.is_typing());
             event.map_or(Effect::None, |event| app.update(event, now))
         }
         Step::Click(x, y) => {
@@ -159,28 +159,32 @@ fn apply(app: &mut App, step: Step) -> Effect {
             let mut buf = Buffer::empty(Rect::new(0, 0, width, height));
             let spots = view::render(app, &Theme::MONO, buf.area, &mut buf);
             let at = |part: u16, of: u16| (u32::from(part) * u32::from(of) / 1000) as u16;
-            let target = spots.at(at(x, width), at(y, height)).cloned();
+            let target = spots.target_at(at(x, width), at(y, height)).cloned();
             target.map_or(Effect::None, |target| app.update(Event::Click(target), now))
         }
         Step::Wait(millis) => app.update(Event::Tick, now + millis),
         Step::Sample { nodes, down, second, garble } => {
-            let view = Box::new(garbled(Scene::new(nodes, &down).view(second % 100), garble));
-            app.update(Event::Feed(Feed::Sample(view)), now + second % 5_000)
+            let view = Box::new(garble_view(Scene::new(nodes, &down).view(second % 100), garble));
+            app.update(Event::Feed(FeedEvent::Sample(view)), now + second % 5_000)
         }
         Step::Details { nodes, down, second, garble } => {
             let joining: Vec<usize> = (5..nodes).collect();
-            let scene =
-                Scene { unheard: vec![2], draining: vec![3], joining, ..Scene::new(nodes, &down) };
+            let scene = Scene {
+                never_seen: vec![2],
+                catching_up: vec![3],
+                joining,
+                ..Scene::new(nodes, &down)
+            };
             let (mut layout, mut ops) = (scene.layout(), scene.ops(second));
             garble_change(&mut layout, &mut ops, garble);
-            let mut meanings = scene.meanings();
+            let mut meanings = scene.quorum_options();
             if garble & 1 == 1 {
                 meanings.all.iter_mut().for_each(|it| (it.n, it.mode) = (u32::MAX, 77));
             }
-            app.update(Event::Feed(Feed::Meanings(meanings)), now);
-            app.update(Event::Feed(Feed::Safety(Box::new(scene.safety()))), now);
-            app.update(Event::Feed(Feed::Layout(Box::new(layout))), now);
-            app.update(Event::Feed(Feed::Ops(Box::new(ops))), now);
+            app.update(Event::Feed(FeedEvent::QuorumOptions(meanings)), now);
+            app.update(Event::Feed(FeedEvent::Safety(Box::new(scene.safety()))), now);
+            app.update(Event::Feed(FeedEvent::Layout(Box::new(layout))), now);
+            app.update(Event::Feed(FeedEvent::Ops(Box::new(ops))), now);
             let (mut partitions, mut repair) = (scene.partitions(second), scene.repair(second));
             if garble & 1 == 1 {
                 partitions.n = u32::MAX;
@@ -192,16 +196,19 @@ fn apply(app: &mut App, step: Step) -> Effect {
                     (pair.repaired, pair.rounds, pair.peer) = (u64::MAX, u64::MAX, "\n".into());
                 }
             }
-            app.update(Event::Feed(Feed::Partitions(Box::new(partitions))), now);
-            app.update(Event::Feed(Feed::Repair(Box::new(repair))), now)
+            app.update(Event::Feed(FeedEvent::Partitions(Box::new(partitions))), now);
+            app.update(Event::Feed(FeedEvent::Repair(Box::new(repair))), now)
         }
         Step::Lost => app.update(
-            Event::Feed(Feed::Lost { endpoint: "10.0.1.1:7400".into(), why: "it ended".into() }),
+            Event::Feed(FeedEvent::Lost {
+                endpoint: "10.0.1.1:7400".into(),
+                reason: "it ended".into(),
+            }),
             now,
         ),
         Step::Trying(position) => {
             let endpoint = format!("10.0.1.{position}:7400");
-            app.update(Event::Feed(Feed::Trying { endpoint, position, total: 12 }), now)
+            app.update(Event::Feed(FeedEvent::Trying { endpoint, position, total: 12 }), now)
         }
         Step::Answer(garble) => {
             let dead = garble & 1 == 1;
@@ -212,21 +219,23 @@ fn apply(app: &mut App, step: Step) -> Effect {
                 (plan.disk_peak_ratio, plan.nodes[0].share_ratio) = (f64::NAN, f64::NAN);
                 plan.warnings = vec!["\u{1b}x ".repeat(200); 40];
             }
-            let said = vec!["x\u{1b}[31m 日".repeat(60); usize::from(garble / 8)];
+            let messages = vec!["x\u{1b}[31m 日".repeat(60); usize::from(garble / 8)];
             for number in 0..25 {
                 let answer = match garble % 3 {
-                    0 => Answer::Planned(Box::new(plan.clone())),
-                    1 => Answer::Stale(Box::new(plan.clone())),
-                    _ => Answer::Failed(said.clone()),
+                    0 => AdminResponse::Planned(Box::new(plan.clone())),
+                    1 => AdminResponse::Stale(Box::new(plan.clone())),
+                    _ => AdminResponse::Failed(messages.clone()),
                 };
-                app.update(Event::Answer(number, answer), now);
-                app.update(Event::Printed(number, said.clone()), now);
+                app.update(Event::AdminResponse(number, answer), now);
+                app.update(Event::CommandOutput(number, messages.clone()), now);
             }
             let words = kvtop::kvctl::words(app.shell.line.as_deref().unwrap_or(""));
-            app.update(Event::Completed(words.unwrap_or_default(), said), now)
+            app.update(Event::Completions(words.unwrap_or_default(), messages), now)
         }
-        Step::Failed => app
-            .update(Event::Feed(Feed::Failed { endpoint: "x".into(), why: "y".repeat(500) }), now),
+        Step::Failed => app.update(
+            Event::Feed(FeedEvent::Failed { endpoint: "x".into(), reason: "y".repeat(500) }),
+            now,
+        ),
     }
 }
 
@@ -234,10 +243,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_breaks_it(steps in prop::collection::vec(step(), 0..25), width in 0_u16..=300, height in 0_u16..=300) {
+    fn arbitrary_events_and_sizes_never_panic(steps in prop::collection::vec(step(), 0..25), width in 0_u16..=300, height in 0_u16..=300) {
         let mut app = App::new(&["127.0.0.1:7400".to_owned()], 1_000, START);
         let protected = (width % 3 == 0).then(|| "日".repeat(50));
-        app.rights = Rights::Admin { cluster_id: String::new(), protected };
+        app.permissions = Permissions::Admin { cluster_id: String::new(), protected };
         for step in steps {
             apply(&mut app, step);
         }

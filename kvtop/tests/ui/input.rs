@@ -1,29 +1,29 @@
 //! Keyboard and mouse input: filtering, sorting, selection, history and copying.
 
-use crate::fixture::{START, Scene, draw, followed, followed_closely, sample, text};
+use crate::fixture::{START, Scene, app_with_details, app_with_samples, draw, sample, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use kvtop::app::{App, Effect, Screen};
-use kvtop::event::{Event, Target};
+use kvtop::event::{ClickTarget, Event};
 use kvtop::keymap::Action;
-use kvtop::state::Sort;
+use kvtop::state::SortColumn;
 use kvtop::view::{self, theme::Theme};
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 
-fn types(app: &mut App, keys: &str) {
+fn type_keys(app: &mut App, keys: &str) {
     for c in keys.chars() {
         let code = match c {
             '\n' => KeyCode::Enter,
             '\u{1b}' => KeyCode::Esc,
             c => KeyCode::Char(c),
         };
-        let event = Event::of_key(KeyEvent::new(code, KeyModifiers::NONE), app.typing());
+        let event = Event::from_key(KeyEvent::new(code, KeyModifiers::NONE), app.is_typing());
         app.update(event.expect("the key is bound"), app.now);
     }
 }
 
 fn names(app: &App) -> Vec<String> {
-    app.nodes().iter().map(|node| node.seen.name.clone()).collect()
+    app.nodes().iter().map(|node| node.view.name.clone()).collect()
 }
 
 fn frame(app: &App) -> String {
@@ -38,44 +38,45 @@ fn click(app: &mut App, what: &str) {
         .zip(text(&buf).lines().map(str::to_owned).collect::<Vec<_>>())
         .find(|(_, line)| line.contains(what))
         .expect("the text is on screen");
-    let column = line[..line.find(what).expect("the line contains the text")].chars().count() as u16;
-    let target = spots.at(column, row).expect("the text is clickable").clone();
+    let column =
+        line[..line.find(what).expect("the line contains the text")].chars().count() as u16;
+    let target = spots.target_at(column, row).expect("the text is clickable").clone();
     app.update(Event::Click(target), app.now);
 }
 
 #[test]
-fn a_filter_shows_some_nodes_and_esc_drops_it() {
-    let mut app = followed(&Scene::new(12, &[7]), 5);
-    types(&mut app, "/zone:b state!=down");
-    assert!(app.typing() && frame(&app).contains(" /zone:b state!=down_"));
+fn filter_hides_nodes_and_esc_clears_it() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
+    type_keys(&mut app, "/zone:b state!=down");
+    assert!(app.is_typing() && frame(&app).contains(" /zone:b state!=down_"));
     assert_eq!(names(&app), ["n1", "n10", "n4"]);
-    types(&mut app, "\n");
-    assert!(!app.typing() && frame(&app).contains("3 of 12 match /zone:b state!=down"));
-    types(&mut app, "\u{1b}");
+    type_keys(&mut app, "\n");
+    assert!(!app.is_typing() && frame(&app).contains("3 of 12 match /zone:b state!=down"));
+    type_keys(&mut app, "\u{1b}");
     assert_eq!(names(&app).len(), 12);
-    types(&mut app, "/qqq\n");
+    type_keys(&mut app, "/qqq\n");
     assert!(frame(&app).contains("no nodes match \"qqq\""), "q must not quit while typing");
-    types(&mut app, "/\u{1b}");
+    type_keys(&mut app, "/\u{1b}");
     assert_eq!(names(&app).len(), 12);
 }
 
 #[test]
-fn who_is_selected_stays_though_the_filter_no_longer_holds() {
-    let mut app = followed(&Scene::new(12, &[7]), 5);
-    types(&mut app, "j/state:down\n");
+fn selected_node_stays_visible_when_it_stops_matching() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
+    type_keys(&mut app, "j/state:down\n");
     assert_eq!((names(&app), app.selected.is_some()), (vec!["n7".to_owned()], true));
     sample(&mut app, Scene::new(12, &[3]).view(6), START + 6_000);
     assert_eq!(names(&app), ["n7", "n3"], "n7 is back, and still selected");
-    types(&mut app, "/n3\n");
+    type_keys(&mut app, "/n3\n");
     assert_eq!((names(&app), app.selected.clone()), (vec!["n3".to_owned()], None));
 }
 
 #[test]
-fn heads_of_columns_and_s_sort() {
-    let mut app = followed(&Scene::new(12, &[7]), 5);
+fn column_headers_and_s_key_change_sort_order() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     // Include the trailing gap, because the list title also names the sort column.
     click(&mut app, "put/s  ");
-    assert_eq!(app.sort, Some(Sort::Puts));
+    assert_eq!(app.sort, Some(SortColumn::Puts));
     assert_eq!(names(&app)[0], "n12");
     assert_eq!(names(&app)[11], "n7", "unknown values must sort last");
     assert!(frame(&app).contains("↓put/s") && frame(&app).contains("Nodes, by put/s"));
@@ -83,49 +84,57 @@ fn heads_of_columns_and_s_sort() {
     assert!(frame(&app).contains("↑put/s"));
     assert_eq!(names(&app)[11], "n12");
     while app.sort.is_some() {
-        types(&mut app, "s");
+        type_keys(&mut app, "s");
     }
     assert_eq!(names(&app)[0], "n7", "unhealthy nodes must come first again");
 }
 
 #[test]
-fn a_click_selects_the_next_opens_and_tabs_change_the_view() {
-    let mut app = followed(&Scene::new(12, &[7]), 5);
+fn clicks_select_and_open_nodes_and_switch_tabs() {
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     click(&mut app, " n10 ");
-    assert_eq!(app.node().map(|node| node.seen.name.as_str()), Some("n10"));
+    assert_eq!(app.node().map(|node| node.view.name.as_str()), Some("n10"));
     click(&mut app, ">n10 ");
     assert_eq!(app.screen, Screen::Node);
     click(&mut app, "3Lag");
     assert_eq!(app.screen, Screen::Lag);
-    types(&mut app, "\u{1b}1n");
-    assert_eq!(app.node().map(|node| node.seen.name.as_str()), Some("n7"), "the next unhealthy node must be selected");
+    type_keys(&mut app, "\u{1b}1n");
+    assert_eq!(
+        app.node().map(|node| node.view.name.as_str()),
+        Some("n7"),
+        "the next unhealthy node must be selected"
+    );
 }
 
 #[test]
-fn the_past_can_be_seen_again() {
-    let mut app = followed(&Scene::new(3, &[2]), 40);
+fn history_navigation_shows_earlier_states() {
+    let mut app = app_with_samples(&Scene::new(3, &[2]), 40);
     for second in 41..=100 {
         sample(&mut app, Scene::new(3, &[]).view(second), START + second * 1_000);
     }
     assert!(frame(&app).contains("all 3 nodes up"));
-    types(&mut app, "[[[[[[[");
+    type_keys(&mut app, "[[[[[[[");
     let then = frame(&app);
     assert!(then.contains("n2 down") && then.contains("PAUSED 1m10s"), "{then}");
-    let gets = app.cluster().and_then(|cluster| cluster.totals().0).expect("the past state has rates").gets;
+    let gets = app
+        .cluster()
+        .and_then(|cluster| cluster.total_rates().0)
+        .expect("the past state has rates")
+        .gets;
     assert!(gets > 0.0);
-    types(&mut app, "]]]]]]]");
+    type_keys(&mut app, "]]]]]]]");
     assert!(app.paused_since().is_none() && frame(&app).contains("LIVE"));
-    app.update(Event::Click(Target::Moment(START + 20_000)), app.now);
+    app.update(Event::Click(ClickTarget::Time(START + 20_000)), app.now);
     assert_eq!(app.paused_since(), Some(START + 20_000));
-    types(&mut app, " ");
+    type_keys(&mut app, " ");
     assert!(app.paused_since().is_none());
 }
 
 #[test]
-fn y_copies_the_command_that_tells_the_same() {
-    let mut app = followed_closely(&Scene::growing(), 5);
+fn y_copies_the_equivalent_kvctl_command() {
+    let mut app = app_with_details(&Scene::growing(), 5);
     let mut copied = |keys: &str| {
-        types(&mut app, keys);
+        type_keys(&mut app, keys);
         match app.update(Event::Key(Action::Copy), app.now) {
             Effect::Copy(command) => {
                 assert!(frame(&app).contains(&format!("copied: {command}")));
@@ -141,25 +150,29 @@ fn y_copies_the_command_that_tells_the_same() {
 }
 
 #[test]
-fn dragging_over_a_chart_picks_the_time_that_charts_show() {
-    let mut app = followed(&Scene::new(3, &[]), 100);
+fn dragging_over_a_chart_zooms_to_that_range() {
+    let mut app = app_with_samples(&Scene::new(3, &[]), 100);
     let at = |second: u64| START + second * 1_000;
-    app.update(Event::Click(Target::Moment(at(80))), app.now);
+    app.update(Event::Click(ClickTarget::Time(at(80))), app.now);
     app.update(Event::Dragged(at(30)), app.now);
     let cluster = app.cluster().expect("a sample has arrived");
-    assert_eq!(app.marked(cluster), (at(30), at(80)), "the range must be highlighted during the drag");
-    app.update(Event::Dropped, app.now);
+    assert_eq!(
+        app.highlighted_range(cluster),
+        (at(30), at(80)),
+        "the range must be highlighted during the drag"
+    );
+    app.update(Event::MouseReleased, app.now);
     assert_eq!((app.range(), app.paused_since()), (Some((at(30), at(80))), Some(at(80))));
-    types(&mut app, "6");
+    type_keys(&mut app, "6");
     assert!(frame(&app).contains("Get latency, 22:13:50 to 22:14:40"), "{}", frame(&app));
-    types(&mut app, "z");
+    type_keys(&mut app, "z");
     assert!(frame(&app).contains("last 2 min") && app.paused_since().is_some());
-    types(&mut app, " ");
+    type_keys(&mut app, " ");
     // A very short drag counts as a click.
-    app.update(Event::Click(Target::Moment(at(80))), app.now);
+    app.update(Event::Click(ClickTarget::Time(at(80))), app.now);
     app.update(Event::Dragged(at(82)), app.now);
-    app.update(Event::Dropped, app.now);
+    app.update(Event::MouseReleased, app.now);
     assert_eq!((app.range(), app.paused_since()), (None, Some(at(80))));
-    types(&mut app, " ");
+    type_keys(&mut app, " ");
     assert!(app.paused_since().is_none());
 }

@@ -44,7 +44,7 @@ impl Session {
     }
 
     /// Waits until kvtop has written `text`.
-    pub(crate) fn shows(mut self, text: &str) -> Self {
+    pub(crate) fn wait_for(mut self, text: &str) -> Self {
         let deadline = Instant::now() + WAIT_MAX;
         while !self.output().contains(text) {
             assert!(self.receive(deadline).is_ok(), "{text:?} not in {:?}", self.output());
@@ -52,7 +52,7 @@ impl Session {
         self
     }
 
-    pub(crate) fn types(self, keys: &str) -> Self {
+    pub(crate) fn type_keys(self, keys: &str) -> Self {
         (&*self.terminal).write_all(keys.as_bytes()).expect("the terminal accepts input");
         self
     }
@@ -64,7 +64,7 @@ impl Session {
 
     /// Waits for kvtop to exit with `code`, checks that it restored the terminal settings, and
     /// returns all of its output.
-    pub(crate) fn exits(mut self, code: i32) -> String {
+    pub(crate) fn expect_exit(mut self, code: i32) -> String {
         let deadline = Instant::now() + WAIT_MAX;
         let end = std::iter::repeat_with(|| self.receive(deadline)).find_map(Result::err);
         assert_eq!(end, Some(RecvTimeoutError::Disconnected), "no exit: {:?}", self.output());

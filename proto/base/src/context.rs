@@ -26,12 +26,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_context_survives_its_text(context: Vec<u8>) {
+        fn context_round_trips_through_text(context: Vec<u8>) {
             prop_assert_eq!(from_text(&to_text(&context)).unwrap(), context);
         }
 
         #[test]
-        fn any_text_is_taken_or_refused(text: String) {
+        fn accepted_text_is_canonical(text: String) {
             if let Some(context) = from_text(&text) {
                 prop_assert_eq!(to_text(&context), text.trim());
             }
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_context_is_refused() {
+    fn malformed_context_is_rejected() {
         for bad in ["", "kvc1", "kvc2.AAAA", "kvc1.A", "kvc1.AA==", "kvc1.+/"] {
             assert!(from_text(bad).is_none(), "{bad}");
         }

@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_what_md5sum_prints() {
+    fn token_matches_md5sum_output() {
         assert_eq!(Token::of(b"user:42").to_string(), "56dadf1868c3ba340467c942a86c29de");
         assert_eq!(Token::of(b"").to_string(), "d41d8cd98f00b204e9800998ecf8427e");
     }
 
     #[test]
-    fn a_partition_is_the_top_bits_and_its_range_holds_them_all() {
+    fn partition_range_contains_its_tokens() {
         for bits in [1, 8, 20] {
             let token = Token::of(b"k");
             let partition = token.partition(bits);

@@ -7,7 +7,8 @@ use crate::duration;
 pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 
 /// A description of the accepted TTL syntax, for use in error messages.
-pub const WANTED: &str = "a duration from 1ms to 100 years, such as 30m, 12h or 7d, or 0 for no expiry";
+pub const WANTED: &str =
+    "a duration from 1ms to 100 years, such as 30m, 12h or 7d, or 0 for no expiry";
 
 /// Parses a TTL in the [`duration`] syntax and returns milliseconds. Only `0` means no expiry.
 pub fn parse(text: &str) -> Option<u64> {
@@ -30,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_has_a_unit_and_is_neither_none_nor_negative_nor_endless() {
+    fn ttl_requires_a_unit_and_must_be_in_range() {
         for (text, ms) in
             [("0", 0), ("1ms", 1), ("45s", 45_000), ("30m", 1_800_000), ("7d", 604_800_000)]
         {

@@ -13,16 +13,16 @@ pub mod measure;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use measure::{Used, machine, number_from_env};
+use measure::{ResourceUsage, describe_machine, number_from_env};
 use proto::client::Client;
 use proto::v1::{GetManyRequest, GetRequest, PutManyRequest, PutRequest, get_outcome, put_outcome};
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, ok};
+use tests::process::{Cluster, run_ok};
 
 /// The number of concurrent single requests.
-const AT_ONCE: usize = 64;
-const TOGETHER: usize = 256;
-const BATCHES_AT_ONCE: usize = 4;
+const SINGLE_CONCURRENCY: usize = 64;
+const BATCH_SIZE: usize = 256;
+const BATCH_CONCURRENCY: usize = 4;
 
 /// The size of the second cluster, which is larger than the replication factor.
 const MANY_NODES: usize = 7;
@@ -34,12 +34,12 @@ struct Bench {
 
 impl Bench {
     /// Times `work`, prints one table row, and returns the elapsed time.
-    fn measure(&self, what: &str, beside: Option<Duration>, work: impl FnOnce()) -> Duration {
-        let (before, started) = (Used::by(&self.cluster), Instant::now());
+    fn measure(&self, what: &str, baseline: Option<Duration>, work: impl FnOnce()) -> Duration {
+        let (before, started) = (ResourceUsage::from_cluster(&self.cluster), Instant::now());
         work();
-        let (took, after) = (started.elapsed(), Used::by(&self.cluster));
-        let ratio = beside.map_or(String::new(), |beside| {
-            format!("{:.1} x", beside.as_secs_f64() / took.as_secs_f64())
+        let (took, after) = (started.elapsed(), ResourceUsage::from_cluster(&self.cluster));
+        let ratio = baseline.map_or(String::new(), |baseline| {
+            format!("{:.1} x", baseline.as_secs_f64() / took.as_secs_f64())
         });
         println!(
             "{what:<24} {:>9.0} {:>12.1} {ratio:>8}",
@@ -53,8 +53,8 @@ impl Bench {
         (0..self.rows).map(|i| format!("{what}:{i:07}").into()).collect()
     }
 
-    fn one_by_one(&self, client: &Client, puts: bool) {
-        let asked = stream::iter(self.keys("one")).map(|key| async move {
+    fn run_single_requests(&self, client: &Client, puts: bool) {
+        let requests = stream::iter(self.keys("one")).map(|key| async move {
             let mut kv = client.kv();
             match puts {
                 true => {
@@ -68,12 +68,12 @@ impl Bench {
                 }
             }
         });
-        self.cluster.block_on(asked.buffer_unordered(AT_ONCE).collect::<()>());
+        self.cluster.block_on(requests.buffer_unordered(SINGLE_CONCURRENCY).collect::<()>());
     }
 
-    fn in_batches(&self, client: &Client, puts: bool) {
+    fn run_batches(&self, client: &Client, puts: bool) {
         let keys = self.keys("many");
-        let asked = stream::iter(keys.chunks(TOGETHER)).map(|keys| async move {
+        let requests = stream::iter(keys.chunks(BATCH_SIZE)).map(|keys| async move {
             let mut kv = client.kv();
             if !puts {
                 let batch = GetManyRequest { keys: keys.to_vec(), ..GetManyRequest::default() };
@@ -96,10 +96,10 @@ impl Bench {
             };
             assert!(outcomes.len() == keys.len() && outcomes.iter().all(is_stored));
         });
-        self.cluster.block_on(asked.buffer_unordered(BATCHES_AT_ONCE).collect::<()>());
+        self.cluster.block_on(requests.buffer_unordered(BATCH_CONCURRENCY).collect::<()>());
     }
 
-    fn by_kvctl(&self) {
+    fn measure_load_and_dump(&self) {
         let row =
             |i| format!("{{\"key\":\"user:{i:07}\",\"value\":\"name {i}, city {}\"}}\n", i % 977);
         let lines: String = (0..self.rows).map(row).collect();
@@ -107,24 +107,25 @@ impl Bench {
         std::fs::write(&file, lines).unwrap();
         let file = file.display().to_string();
         let load = ["load", &file, "--timeout", "60s"];
-        self.measure("kvctl load", None, || drop(ok(self.cluster.kvctl(&load))));
-        self.measure("kvctl dump", None, || drop(ok(self.cluster.kvctl(&["dump"]))));
+        self.measure("kvctl load", None, || drop(run_ok(self.cluster.kvctl(&load))));
+        self.measure("kvctl dump", None, || drop(run_ok(self.cluster.kvctl(&["dump"]))));
     }
 
-    fn back_up(&self) {
+    fn measure_backups(&self) {
         let folder = self.cluster.dir().join("backups").display().to_string();
         let backup = ["backup", "create", &folder, "--timeout", "60s"];
         for what in ["kvctl backup create", "incremental backup"] {
-            self.measure(what, None, || drop(ok(self.cluster.kvctl(&backup))));
+            self.measure(what, None, || drop(run_ok(self.cluster.kvctl(&backup))));
         }
     }
 
-    fn beside_each_other(&self) {
+    fn compare_single_and_batch(&self) {
         let client = self.cluster.client(0);
         for (name, puts) in [("put", true), ("get", false)] {
             let one = |what: &str| format!("{name}, {what}");
-            let alone = self.measure(&one("one by one"), None, || self.one_by_one(&client, puts));
-            self.measure(&one("in batches"), Some(alone), || self.in_batches(&client, puts));
+            let alone =
+                self.measure(&one("one by one"), None, || self.run_single_requests(&client, puts));
+            self.measure(&one("in batches"), Some(alone), || self.run_batches(&client, puts));
         }
     }
 }
@@ -132,20 +133,20 @@ impl Bench {
 fn main() {
     let rows = number_from_env("KVD_BENCH_ROWS", 50_000) as usize;
     let only = |part: &str| std::env::args().any(|arg| arg == part);
-    println!("{}", machine());
+    println!("{}", describe_machine());
     if !only("many-nodes") {
-        let bench = begin(3, rows);
-        bench.by_kvctl();
+        let bench = start_bench(3, rows);
+        bench.measure_load_and_dump();
         if only("load") {
             return;
         }
-        bench.back_up();
-        bench.beside_each_other();
+        bench.measure_backups();
+        bench.compare_single_and_batch();
     }
-    begin(MANY_NODES, rows).beside_each_other();
+    start_bench(MANY_NODES, rows).compare_single_and_batch();
 }
 
-fn begin(nodes: usize, rows: usize) -> Bench {
+fn start_bench(nodes: usize, rows: usize) -> Bench {
     println!(
         "\n{:<24} {:>9} {:>12} {:>8}",
         format!("{nodes} nodes"),

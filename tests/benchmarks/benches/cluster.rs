@@ -9,18 +9,18 @@
 pub mod measure;
 
 use bytes::Bytes;
-use measure::Used;
+use measure::ResourceUsage;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tests::http::Connection;
-use tests::load::transport::{Reply, Request, Way};
+use tests::load::transport::{Reply, Request, Transport};
 use tests::process::Cluster;
 use tests::random_bytes;
 
-const RUN: Duration = Duration::from_secs(5);
+const RUN_DURATION: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Op {
@@ -31,49 +31,54 @@ enum Op {
 /// The operation to measure, and whether to send it over HTTP/1.1 keep-alive connections instead of
 /// gRPC.
 #[derive(Clone, Copy)]
-struct How {
+struct Workload {
     op: Op,
-    by_http: bool,
+    uses_http: bool,
 }
 
-impl How {
+impl Workload {
     fn name(self) -> String {
         let name = if self.op == Op::Put { "put" } else { "get" };
-        name.to_owned() + if self.by_http { ", HTTP" } else { "" }
+        name.to_owned() + if self.uses_http { ", HTTP" } else { "" }
     }
 }
 
 /// The shared state of a run. Puts write new keys, and gets cycle through the keys written so far.
 struct Load {
-    how: How,
+    workload: Workload,
     until: Instant,
-    put_so_far: AtomicU64,
-    got_so_far: AtomicU64,
+    put_count: AtomicU64,
+    get_count: AtomicU64,
 }
 
 impl Load {
-    async fn work(self: Arc<Self>, client: Client, address: String, value: Bytes) -> Vec<u64> {
+    async fn run_worker(
+        self: Arc<Self>,
+        client: Client,
+        address: String,
+        value: Bytes,
+    ) -> Vec<u64> {
         let mut latencies = Vec::new();
-        let mut way = match self.how.by_http {
-            true => Way::Http(Connection::open(&address).await.unwrap()),
-            false => Way::Grpc(client),
+        let mut transport = match self.workload.uses_http {
+            true => Transport::Http(Connection::open(&address).await.unwrap()),
+            false => Transport::Grpc(client),
         };
         let key = |i: u64| format!("user:{i:019}").into();
         while Instant::now() < self.until {
             let (started, keyspace) = (Instant::now(), "default".to_owned());
-            let request = match self.how.op {
+            let request = match self.workload.op {
                 Op::Put => {
-                    let key = key(self.put_so_far.fetch_add(1, Ordering::Relaxed));
+                    let key = key(self.put_count.fetch_add(1, Ordering::Relaxed));
                     let value = value.clone();
                     Request::Put(PutRequest { keyspace, key, value, ..Default::default() })
                 }
                 Op::Get => {
-                    let i = self.got_so_far.fetch_add(7919, Ordering::Relaxed);
-                    let key = key(i % self.put_so_far.load(Ordering::Relaxed));
+                    let i = self.get_count.fetch_add(7919, Ordering::Relaxed);
+                    let key = key(i % self.put_count.load(Ordering::Relaxed));
                     Request::Get(GetRequest { keyspace, key, ..Default::default() })
                 }
             };
-            if let Reply::Get(got) = way.send(&request).await.unwrap() {
+            if let Reply::Get(got) = transport.send(&request).await.unwrap() {
                 assert_eq!(got.siblings.len(), 1);
             }
             latencies.push(started.elapsed().as_micros() as u64);
@@ -85,7 +90,7 @@ impl Load {
 fn main() {
     // Run with plaintext and then with TLS. The difference is the cost of TLS.
     for (how, cluster) in
-        [("plaintext", Cluster::start(3)), ("TLS", Cluster::secured_with(3, |_| {}))]
+        [("plaintext", Cluster::start(3)), ("TLS", Cluster::start_tls_with(3, |_| {}))]
     {
         let clients: Vec<Client> = (0..3).map(|at| cluster.client(at)).collect();
         println!("{how}");
@@ -96,7 +101,13 @@ fn main() {
         let mut all = |by_http, concurrencies: &[usize]| {
             for op in [Op::Put, Op::Get] {
                 for concurrency in concurrencies {
-                    put = measure(&cluster, &clients, How { op, by_http }, *concurrency, put);
+                    put = measure(
+                        &cluster,
+                        &clients,
+                        Workload { op, uses_http: by_http },
+                        *concurrency,
+                        put,
+                    );
                 }
             }
         };
@@ -108,20 +119,26 @@ fn main() {
 }
 
 /// Measures and prints one table row. Returns the number of keys written so far.
-fn measure(cluster: &Cluster, clients: &[Client], how: How, concurrency: usize, put: u64) -> u64 {
-    let before = Used::by(cluster);
+fn measure(
+    cluster: &Cluster,
+    clients: &[Client],
+    how: Workload,
+    concurrency: usize,
+    put: u64,
+) -> u64 {
+    let before = ResourceUsage::from_cluster(cluster);
     let started = Instant::now();
     let load = Arc::new(Load {
-        how,
-        until: started + RUN,
-        put_so_far: AtomicU64::new(put),
-        got_so_far: AtomicU64::new(0),
+        workload: how,
+        until: started + RUN_DURATION,
+        put_count: AtomicU64::new(put),
+        get_count: AtomicU64::new(0),
     });
     let mut latencies = cluster.block_on(async {
         let start = |at: usize| {
             let client = clients[at % clients.len()].clone();
             let address = cluster.nodes[at % clients.len()].address.clone();
-            tokio::spawn(Arc::clone(&load).work(client, address, random_bytes(1024).into()))
+            tokio::spawn(Arc::clone(&load).run_worker(client, address, random_bytes(1024).into()))
         };
         let workers: Vec<_> = (0..concurrency).map(start).collect();
         let mut all = Vec::new();
@@ -130,7 +147,7 @@ fn measure(cluster: &Cluster, clients: &[Client], how: How, concurrency: usize, 
         }
         all
     });
-    let (took, after) = (started.elapsed(), Used::by(cluster));
+    let (took, after) = (started.elapsed(), ResourceUsage::from_cluster(cluster));
     latencies.sort_unstable();
     let ops = latencies.len();
     let quantile = |q: f64| latencies[((ops - 1) as f64 * q) as usize];
@@ -143,5 +160,5 @@ fn measure(cluster: &Cluster, clients: &[Client], how: How, concurrency: usize, 
         (after.cpu_us - before.cpu_us) as f64 / ops as f64,
         (after.written_bytes - before.written_bytes) / ops as u64,
     );
-    load.put_so_far.load(Ordering::Relaxed)
+    load.put_count.load(Ordering::Relaxed)
 }

@@ -12,10 +12,10 @@
 
 pub mod measure;
 
-use measure::{Used, evict, fill, machine, number_from_env, programs, settle};
+use measure::{ResourceUsage, describe_machine, evict, fill, number_from_env, programs, settle};
 use std::path::Path;
 use std::time::Instant;
-use tests::process::{Cluster, Node, ok};
+use tests::process::{Cluster, Node, run_ok};
 use tests::topology::throttle;
 
 const VALUE_BYTES: usize = 1024;
@@ -31,9 +31,9 @@ fn start_confined(node: &mut Node) {
 /// Times a kvctl command with a cold cache, prints one table row, and returns the command's output.
 fn measure(cluster: &Cluster, what: &str, args: &[&str]) -> Vec<u8> {
     evict(cluster);
-    let (before, started) = (Used::by(cluster), Instant::now());
-    let output = ok(cluster.kvctl(args));
-    let (took, after) = (started.elapsed(), Used::by(cluster));
+    let (before, started) = (ResourceUsage::from_cluster(cluster), Instant::now());
+    let output = run_ok(cluster.kvctl(args));
+    let (took, after) = (started.elapsed(), ResourceUsage::from_cluster(cluster));
     println!(
         "  {what:<6} {:>6.1} s {:>6.1} s of CPU {:>6} MiB read",
         took.as_secs_f64(),
@@ -45,7 +45,7 @@ fn measure(cluster: &Cluster, what: &str, args: &[&str]) -> Vec<u8> {
 
 fn main() {
     let keys = number_from_env("KVD_BENCH_KEYS", 600_000);
-    println!("{}\n", machine());
+    println!("{}\n", describe_machine());
     for program in programs() {
         println!("{}", program.display());
         let prepare = |node: &mut Node| {

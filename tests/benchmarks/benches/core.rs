@@ -5,14 +5,14 @@ use bytes::Bytes;
 use divan::{Bencher, black_box};
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd_core::key::Key;
-use kvd_core::placement::layout::{Conflicts, Keyspace, Layout, Member, Mode};
-use kvd_core::placement::preference::preference;
+use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Layout, Member, Mode};
+use kvd_core::placement::preference::preference_list;
 use kvd_core::repair::anti_entropy::Descent;
 use kvd_core::repair::merkle::{self, Digest, LEAVES, Leaf, Span};
 use kvd_core::value::Value;
-use kvd_core::version::context::Sealer;
+use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
-use kvd_core::version::object::{Intent, Minter, Object, Record};
+use kvd_core::version::object::{DotSource, Object, Record, WriteIntent};
 use kvd_core::version::vector::{Actor, Clock};
 use kvd_storage::record;
 use proto::token::Token;
@@ -22,7 +22,8 @@ fn main() {
 }
 
 fn key() -> Key {
-    Key::new(KeyspaceId::of("default"), Bytes::from_static(b"user:00000000000000042")).unwrap()
+    Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"user:00000000000000042"))
+        .unwrap()
 }
 
 fn layout(nodes: u128) -> Layout {
@@ -40,14 +41,14 @@ fn layout(nodes: u128) -> Layout {
         w: 2,
         mode: Mode::Sloppy,
         compression: None,
-        conflicts: Conflicts::Siblings,
+        conflicts: ConflictPolicy::Siblings,
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
         value_bytes_max: proto::VALUE_BYTES_MAX,
         stamp: 1,
         generation: 0,
-        made_as: None,
+        original_name: None,
     };
     Layout::genesis("bench", (1..=nodes).map(member).collect(), keyspace).unwrap()
 }
@@ -69,15 +70,15 @@ fn put(local: Option<Object>, context: Option<Clock>, by: u64, clock: &mut Hybri
         request: RequestId(u128::from(by)),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        expires_at_ms: None,
     };
-    let minter = Minter {
+    let minter = DotSource {
         incarnation: Incarnation(u128::from(by)),
         clock,
         now_ms: 1_700_000_000_000,
         fresh_actor: Actor(by),
     };
-    Object::coordinate(local, &Intent::new(context, record), minter).unwrap().object
+    Object::coordinate(local, &WriteIntent::new(context, record), minter).unwrap().object
 }
 
 #[divan::bench(args = [16, 64, 1024])]
@@ -92,7 +93,7 @@ fn locate(bencher: Bencher<'_, '_>, nodes: u128) {
     let mut token = Token::of(b"k");
     bencher.bench_local(|| {
         token.0 = token.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        preference(black_box(&layout), 3, token)
+        preference_list(black_box(&layout), 3, token)
     });
 }
 
@@ -148,13 +149,13 @@ fn record_decode_1_kib(bencher: Bencher<'_, '_>) {
 #[divan::bench]
 fn context_seal(bencher: Bencher<'_, '_>) {
     let (sealer, key, clock) =
-        (Sealer::new(ClusterId(1), [7; 16]), key(), object(3).clock().clone());
+        (ContextSealer::new(ClusterId(1), [7; 16]), key(), object(3).clock().clone());
     bencher.bench_local(|| sealer.seal(black_box(&key), black_box(&clock)));
 }
 
 #[divan::bench]
 fn context_open(bencher: Bencher<'_, '_>) {
-    let (sealer, key) = (Sealer::new(ClusterId(1), [7; 16]), key());
+    let (sealer, key) = (ContextSealer::new(ClusterId(1), [7; 16]), key());
     let context = Bytes::from(sealer.seal(&key, object(3).clock()));
     bencher.bench_local(|| sealer.open(black_box(&key), &context).unwrap());
 }
@@ -164,13 +165,14 @@ fn context_open(bencher: Bencher<'_, '_>) {
 #[divan::bench(args = [1, 3])]
 fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
     let object = object(siblings);
-    bencher.bench(|| Digest::of(black_box(b"user:0000000000000000000"), black_box(&object)));
+    bencher
+        .bench(|| Digest::from_object(black_box(b"user:0000000000000000000"), black_box(&object)));
 }
 
 /// Measures the CPU part of an anti-entropy round: descending from the shared partitions to the
 /// leaves of two replicas with a million keys, of which `differing` differ.
 #[divan::bench(args = [0, 10, 10_000])]
-fn merkle_compare_a_million(bencher: Bencher<'_, '_>, differing: u32) {
+fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, differing: u32) {
     const KEYS: u32 = 1_000_000;
     let mut ours = vec![Leaf::default(); LEAVES as usize];
     let mut theirs = ours.clone();
@@ -185,17 +187,18 @@ fn merkle_compare_a_million(bencher: Bencher<'_, '_>, differing: u32) {
     }
     let place = |leaves: Vec<Leaf>| (0..LEAVES).zip(leaves).collect::<Vec<(u32, Leaf)>>();
     let (ours, theirs) = (place(ours), place(theirs));
-    let partitions: Vec<Span> = (0..256).map(|p| Span::of_partition(p, 256)).collect();
+    let partitions: Vec<Span> = (0..256).map(|p| Span::for_partition(p, 256)).collect();
     bencher.bench(|| {
         let mut descent = Descent::new(partitions.clone());
         let mut found = 0;
         loop {
-            let asked = descent.ask();
+            let asked = descent.next_spans();
             let (Some(first), Some(last)) = (asked.first(), asked.last()) else { break };
             // Scan as the store does, from the first requested leaf to the last.
             let walked = first.first as usize..last.end() as usize;
-            let sums = |side: &[(u32, Leaf)]| merkle::sums(&asked, side[walked.clone()].to_vec());
-            found += descent.tell(&asked, &sums(&ours), &sums(&theirs)).len();
+            let sums =
+                |side: &[(u32, Leaf)]| merkle::span_hashes(&asked, side[walked.clone()].to_vec());
+            found += descent.compare_hashes(&asked, &sums(&ours), &sums(&theirs)).len();
         }
         found
     });

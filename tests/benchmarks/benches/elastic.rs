@@ -19,7 +19,7 @@
 pub mod measure;
 
 use bytes::Bytes;
-use measure::{cpu_us, cpu_us_of_all, fill, key, machine, number_from_env, quantile_ms};
+use measure::{cpu_us, describe_machine, fill, key, machine_cpu_us, number_from_env, quantile_ms};
 use proto::client::Client;
 use proto::token::Token;
 use proto::v1::replica_answer::Verdict;
@@ -35,22 +35,24 @@ use tests::process::Cluster;
 use tests::random_bytes;
 use tests::rng::Rng;
 use tests::topology::wait_until_done;
-use tests::topology::{add, change, op, place, plan, reweight, spread, throttle, try_apply};
+use tests::topology::{
+    add, apply_changes, op_status, plan, reweight, set_zone_and_weight, spread, throttle, try_apply,
+};
 use tokio::task::JoinHandle;
 
 const MIB: f64 = 1024.0 * 1024.0;
 
 fn main() {
-    let wanted = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
+    let selected = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
     let sections: [(&str, fn()); 2] = [("grow", grow), ("weight", weight)];
-    println!("{}", machine());
+    println!("{}", describe_machine());
     for (name, run) in sections {
-        if wanted.as_deref().is_none_or(|wanted| wanted == name) {
+        if selected.as_deref().is_none_or(|selected| selected == name) {
             println!("\n== {name}");
             run();
         }
     }
-    println!("\n{}", machine());
+    println!("\n{}", describe_machine());
 }
 
 // === adding a node ===
@@ -60,27 +62,27 @@ const MOVED_BYTES: usize = 16 * 1024;
 
 /// The size of the values that clients write during the transfer.
 const PUT_BYTES: usize = 1024;
-const KEYS_OF_A_CLIENT: usize = 500;
+const KEYS_PER_CLIENT: usize = 500;
 
 /// The warm-up period before any measurement. `WINDOW` is the measurement period before and after
 /// the change.
-const LEAD_IN: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(20);
 
 /// The interval between checks of the transfer progress.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(1800);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
 fn grow() {
-    grow_at(None);
+    grow_with_throttle(None);
     let mib = number_from_env("KVD_BENCH_THROTTLE_MIB", 0);
     if mib > 0 {
         println!();
-        grow_at(Some(mib));
+        grow_with_throttle(Some(mib));
     }
 }
 
-fn grow_at(throttle_mib: Option<u64>) {
+fn grow_with_throttle(throttle_mib: Option<u64>) {
     let mib = number_from_env("KVD_BENCH_MIB", 1024);
     let mut cluster = Cluster::start(3);
     let clients: Vec<Client> = (0..3).map(|at| cluster.client(at)).collect();
@@ -89,23 +91,23 @@ fn grow_at(throttle_mib: Option<u64>) {
     fill(&cluster, &clients, 0..keys, MOVED_BYTES);
     let took = began.elapsed().as_secs_f64();
     println!("filled with {mib} MiB in {took:.1} s: {:.1} MiB/s", mib as f64 / took);
-    let n4 = cluster.more();
+    let n4 = cluster.start_spare_node();
     if let Some(mib) = throttle_mib {
         throttle(&cluster, &clients[0], mib << 20);
     }
     let addresses = cluster.nodes[..3].iter().map(|node| node.address.clone()).collect();
     let load = Load::start(addresses);
-    std::thread::sleep(LEAD_IN);
-    let before = Moment::now(&cluster);
+    std::thread::sleep(WARM_UP);
+    let before = CpuSample::now(&cluster);
     std::thread::sleep(WINDOW);
     // Use a new client, because the idle ones were not polled and their connections were dropped.
     let client = cluster.client(0);
     let plan = plan(&cluster, &client, vec![add(&cluster.nodes[n4], "", 0)]);
-    let applied = Moment::now(&cluster);
+    let applied = CpuSample::now(&cluster);
     let started = try_apply(&cluster, &client, &plan, &[]).expect("failed to apply the plan");
-    let moved = watch(&cluster, &client, started, applied.at);
+    let moved = wait_for_transfer(&cluster, &client, started, applied.at);
     std::thread::sleep(WINDOW);
-    let after = Moment::now(&cluster);
+    let after = CpuSample::now(&cluster);
     let (requests, late) = load.stop();
     let held = own_view(&cluster, n4).1.data_bytes;
 
@@ -155,22 +157,21 @@ fn grow_at(throttle_mib: Option<u64>) {
     ];
     for (name, from, to) in phases {
         for kind in [Kind::Get, Kind::Put] {
-            let usual = Seen::of(&requests, kind, &before, &applied);
-            let seen = Seen::of(&requests, kind, from, to);
+            let usual = PhaseStats::from_samples(&requests, kind, &before, &applied);
+            let seen = PhaseStats::from_samples(&requests, kind, from, to);
             let (name, about) = match kind {
-                Kind::Get => {
-                    (name, format!("{} {:>7.1}", from.until(to), latest_ms(&late, from, to)))
-                }
+                Kind::Get => (
+                    name,
+                    format!("{} {:>7.1}", from.format_interval(to), max_delay_ms(&late, from, to)),
+                ),
                 Kind::Put => ("", String::new()),
             };
             println!("{name:<22} {about:>28}   {}", seen.row(kind, &usual));
         }
     }
     println!("nodes, others: CPU cores used by the nodes and by unrelated processes");
-    println!(
-        "late: worst wake-up delay of an idle benchmark thread; x: ratio to the before phase"
-    );
-    let during = |it: &&Request| it.due >= applied.at && it.due < moved.settled.at;
+    println!("late: worst wake-up delay of an idle benchmark thread; x: ratio to the before phase");
+    let during = |it: &&RequestSample| it.due >= applied.at && it.due < moved.settled.at;
     if let Some(longest) = requests.iter().filter(during).max_by_key(|it| it.took) {
         println!(
             "the slowest request during the change took {:.0} ms, {:.1} s after the plan was \
@@ -179,26 +180,26 @@ fn grow_at(throttle_mib: Option<u64>) {
             (longest.due - applied.at).as_secs_f64(),
         );
     }
-    failures(&requests);
+    print_failures(&requests);
 }
 
 /// A point in time, and the CPU time used up to it.
-struct Moment {
+struct CpuSample {
     at: Instant,
     nodes_us: u64,
     others_us: u64,
 }
 
-impl Moment {
+impl CpuSample {
     fn now(cluster: &Cluster) -> Self {
         let nodes_us = cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum();
         let ours_us = nodes_us + cpu_us(std::process::id());
-        Self { at: Instant::now(), nodes_us, others_us: cpu_us_of_all().saturating_sub(ours_us) }
+        Self { at: Instant::now(), nodes_us, others_us: machine_cpu_us().saturating_sub(ours_us) }
     }
 
     /// Formats the elapsed seconds, and the average number of cores used by the nodes and by other
     /// processes.
-    fn until(&self, to: &Self) -> String {
+    fn format_interval(&self, to: &Self) -> String {
         let seconds = (to.at - self.at).as_secs_f64();
         let cores = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e6 / seconds;
         let (nodes, others) =
@@ -208,33 +209,38 @@ impl Moment {
 }
 
 /// The timeline and size of a completed transfer.
-struct Moved {
+struct TransferResult {
     /// The time at which all copies were transferred. `settled` is when the old layout became
     /// inactive.
-    copied: Moment,
-    settled: Moment,
+    copied: CpuSample,
+    settled: CpuSample,
     copies: u64,
     /// The number of bytes transferred, as last reported by the nodes.
     bytes: u64,
     throttle: u64,
 }
 
-fn watch(cluster: &Cluster, client: &Client, started: Op, applied: Instant) -> Moved {
+fn wait_for_transfer(
+    cluster: &Cluster,
+    client: &Client,
+    started: Op,
+    applied: Instant,
+) -> TransferResult {
     let (mut copied, mut copies, mut bytes) = (None, 0, 0);
     loop {
-        let now = op(cluster, client, &started.id).expect("the operation exists");
+        let now = op_status(cluster, client, &started.id).expect("the operation exists");
         copies = copies.max(now.copies_total);
         bytes = bytes.max(now.bytes_done);
         let ended = now.ended_at_ms > 0;
         if copied.is_none() && (ended || copies > 0 && now.copies_done >= copies) {
-            copied = Some(Moment::now(cluster));
+            copied = Some(CpuSample::now(cluster));
         }
         if ended && let Some(copied) = copied {
-            let settled = Moment::now(cluster);
-            return Moved { copied, settled, copies, bytes, throttle: now.throttle };
+            let settled = CpuSample::now(cluster);
+            return TransferResult { copied, settled, copies, bytes, throttle: now.throttle };
         }
-        assert!(applied.elapsed() < GIVE_UP_AFTER, "the operation did not finish: {now:#?}");
-        std::thread::sleep(LOOK_EVERY);
+        assert!(applied.elapsed() < OPERATION_TIMEOUT, "the operation did not finish: {now:#?}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -257,7 +263,7 @@ enum Kind {
     Put,
 }
 
-struct Request {
+struct RequestSample {
     kind: Kind,
     /// The scheduled start time. Time spent waiting for the previous request counts as latency.
     due: Instant,
@@ -269,26 +275,26 @@ struct Request {
 struct Load {
     runtime: tokio::runtime::Runtime,
     stop: Arc<AtomicBool>,
-    workers: Vec<JoinHandle<Vec<Request>>>,
-    sleeper: std::thread::JoinHandle<Vec<Late>>,
+    workers: Vec<JoinHandle<Vec<RequestSample>>>,
+    sleeper: std::thread::JoinHandle<Vec<WakeupDelay>>,
 }
 
 /// The due time and wake-up delay of an idle thread, which show the latency that the machine itself
 /// adds.
-type Late = (Instant, Duration);
+type WakeupDelay = (Instant, Duration);
 
-fn sleep_until(stop: &AtomicBool) -> Vec<Late> {
-    const NAP: Duration = Duration::from_millis(5);
+fn measure_wakeup_delays(stop: &AtomicBool) -> Vec<WakeupDelay> {
+    const SLEEP_INTERVAL: Duration = Duration::from_millis(5);
     let mut late = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let due = Instant::now() + NAP;
-        std::thread::sleep(NAP);
+        let due = Instant::now() + SLEEP_INTERVAL;
+        std::thread::sleep(SLEEP_INTERVAL);
         late.push((due, due.elapsed()));
     }
     late
 }
 
-fn latest_ms(late: &[Late], from: &Moment, to: &Moment) -> f64 {
+fn max_delay_ms(late: &[WakeupDelay], from: &CpuSample, to: &CpuSample) -> f64 {
     let within = late.iter().filter(|(due, _)| *due >= from.at && *due < to.at);
     within.map(|(_, late)| late.as_secs_f64() * 1000.0).fold(0.0, f64::max)
 }
@@ -312,7 +318,7 @@ impl Load {
             let address = addresses[number as usize % addresses.len()].clone();
             let (stop, ready) = (Arc::clone(&stop), Arc::clone(&ready));
             runtime.spawn(async move {
-                let mut asker = Asker::new(number, address).await;
+                let mut asker = LoadClient::new(number, address).await;
                 asker.put_all().await;
                 ready.wait().await;
                 asker.run(every * number / clients, every, &stop).await
@@ -322,14 +328,14 @@ impl Load {
         runtime.block_on(ready.wait());
         let sleeper = {
             let stop = Arc::clone(&stop);
-            std::thread::spawn(move || sleep_until(&stop))
+            std::thread::spawn(move || measure_wakeup_delays(&stop))
         };
         Self { runtime, stop, workers, sleeper }
     }
 
     /// Stops the load, waits for in-flight requests, and returns the request samples and the
     /// wake-up delays.
-    fn stop(self) -> (Vec<Request>, Vec<Late>) {
+    fn stop(self) -> (Vec<RequestSample>, Vec<WakeupDelay>) {
         self.stop.store(true, Ordering::Relaxed);
         let workers = self.workers.into_iter();
         let requests = workers.flat_map(|worker| self.runtime.block_on(worker).unwrap()).collect();
@@ -338,39 +344,44 @@ impl Load {
 }
 
 /// A load client with its own private set of keys.
-struct Asker {
+struct LoadClient {
     number: u32,
     client: Client,
     rng: Rng,
     rest_of_value: Vec<u8>,
     puts: u64,
-    keys: Vec<Known>,
+    keys: Vec<KeyState>,
 }
 
 /// A client's state for one of its keys.
 #[derive(Clone, Default)]
-struct Known {
+struct KeyState {
     context: Bytes,
     /// The sequence number of the last acknowledged put.
     put: u64,
 }
 
-impl Asker {
+impl LoadClient {
     async fn new(number: u32, address: String) -> Self {
         let client = Client::connect(&[address], Duration::from_secs(5)).await.unwrap();
         let rng = Rng::new(Rng::new(number.into()).bits());
         let (rest_of_value, keys) =
-            (random_bytes(PUT_BYTES - 8), vec![Known::default(); KEYS_OF_A_CLIENT]);
+            (random_bytes(PUT_BYTES - 8), vec![KeyState::default(); KEYS_PER_CLIENT]);
         Self { number, client, rng, rest_of_value, puts: 0, keys }
     }
 
     async fn put_all(&mut self) {
-        for key in 0..KEYS_OF_A_CLIENT {
+        for key in 0..KEYS_PER_CLIENT {
             assert_eq!(self.put(key).await, None);
         }
     }
 
-    async fn run(mut self, first: Duration, every: Duration, stop: &AtomicBool) -> Vec<Request> {
+    async fn run(
+        mut self,
+        first: Duration,
+        every: Duration,
+        stop: &AtomicBool,
+    ) -> Vec<RequestSample> {
         let (mut due, mut requests) = (Instant::now() + first, Vec::new());
         let mut free = Instant::now();
         while !stop.load(Ordering::Relaxed) {
@@ -378,13 +389,13 @@ impl Asker {
             // Exclude timer lateness from the latency, but include the delay caused by a slow
             // previous request.
             let began = if free > due { due } else { Instant::now() };
-            let (key, get) = (self.rng.below(KEYS_OF_A_CLIENT), self.rng.percent(50));
+            let (key, get) = (self.rng.below(KEYS_PER_CLIENT), self.rng.percent(50));
             let (kind, failed) = match get {
                 true => (Kind::Get, self.get(key).await),
                 false => (Kind::Put, self.put(key).await),
             };
             free = Instant::now();
-            requests.push(Request { kind, due, took: free - began, failed });
+            requests.push(RequestSample { kind, due, took: free - began, failed });
             due += every;
         }
         requests
@@ -418,7 +429,7 @@ impl Asker {
         let ask = PutRequest { key, value, context, ..Default::default() };
         match self.client.kv().put(ask).await {
             Ok(reply) => {
-                self.keys[at] = Known { context: reply.into_inner().context, put: self.puts };
+                self.keys[at] = KeyState { context: reply.into_inner().context, put: self.puts };
                 None
             }
             Err(status) => Some(format!("put: {:?}: {}", status.code(), status.message())),
@@ -427,15 +438,20 @@ impl Asker {
 }
 
 /// Latency and failure statistics for one kind of request in one phase.
-struct Seen {
+struct PhaseStats {
     sorted_us: Vec<u64>,
     failed: usize,
 }
 
-impl Seen {
-    fn of(requests: &[Request], kind: Kind, from: &Moment, to: &Moment) -> Self {
-        let within = |it: &&Request| it.kind == kind && it.due >= from.at && it.due < to.at;
-        let within: Vec<&Request> = requests.iter().filter(within).collect();
+impl PhaseStats {
+    fn from_samples(
+        requests: &[RequestSample],
+        kind: Kind,
+        from: &CpuSample,
+        to: &CpuSample,
+    ) -> Self {
+        let within = |it: &&RequestSample| it.kind == kind && it.due >= from.at && it.due < to.at;
+        let within: Vec<&RequestSample> = requests.iter().filter(within).collect();
         let mut sorted_us: Vec<u64> = within.iter().map(|it| it.took.as_micros() as u64).collect();
         sorted_us.sort_unstable();
         Self { sorted_us, failed: within.iter().filter(|it| it.failed.is_some()).count() }
@@ -459,36 +475,36 @@ impl Seen {
 }
 
 /// Prints each distinct error with its count.
-fn failures(requests: &[Request]) {
-    let mut ways: BTreeMap<&str, usize> = BTreeMap::new();
+fn print_failures(requests: &[RequestSample]) {
+    let mut counts_by_error: BTreeMap<&str, usize> = BTreeMap::new();
     for why in requests.iter().filter_map(|it| it.failed.as_deref()) {
-        *ways.entry(why).or_default() += 1;
+        *counts_by_error.entry(why).or_default() += 1;
     }
-    println!("{} requests failed in total", ways.values().sum::<usize>());
-    ways.iter().take(10).for_each(|(why, count)| println!("  {count} x {why}"));
+    println!("{} requests failed in total", counts_by_error.values().sum::<usize>());
+    counts_by_error.iter().take(10).for_each(|(why, count)| println!("  {count} x {why}"));
 }
 
 // === load follows weight ===
 
 /// The number of concurrent workers.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 const SMALL_BYTES: usize = 128;
 
 /// The strategy by which a client chooses a node for each request.
 #[derive(Clone, Copy)]
-enum Way {
+enum Routing {
     /// The first reachable node of a shared endpoint list, as `proto::client` and kvctl choose it.
     First,
     /// Round robin, as behind a load balancer that ignores weights.
-    InTurn,
+    RoundRobin,
     /// The key's first replica according to the layout.
     Replica,
 }
 
-const WAYS: [(&str, Way); 3] = [
-    ("first endpoint", Way::First),
-    ("round robin", Way::InTurn),
-    ("key's first replica", Way::Replica),
+const ROUTINGS: [(&str, Routing); 3] = [
+    ("first endpoint", Routing::First),
+    ("round robin", Routing::RoundRobin),
+    ("key's first replica", Routing::Replica),
 ];
 
 fn weight() {
@@ -497,14 +513,16 @@ fn weight() {
         let one = |(at, weight): (usize, &u32)| reweight(&format!("n{}", at + 1), *weight);
         weights.iter().enumerate().map(one).collect()
     };
-    follow(&[1, 2, 4, 1, 2], changes);
+    measure_weights(&[1, 2, 4, 1, 2], changes);
     println!("\n12 nodes in three zones, one replica per zone:");
     let changes = |weights: &[u32]| {
         let zone = |at: usize| ["a", "b", "c"][at / 4];
-        let one = |(at, weight): (usize, &u32)| place(&format!("n{}", at + 1), zone(at), *weight);
+        let one = |(at, weight): (usize, &u32)| {
+            set_zone_and_weight(&format!("n{}", at + 1), zone(at), *weight)
+        };
         weights.iter().enumerate().map(one).chain([spread(3)]).collect()
     };
-    follow(&[1, 2, 4].repeat(4), changes);
+    measure_weights(&[1, 2, 4].repeat(4), changes);
     println!(
         "\nA get is coordinated by the node that receives it. A put is coordinated by that node if it is a\n\
          replica of the key, and otherwise by the fastest replica (ties go by the key's preference order).\n\
@@ -514,19 +532,19 @@ fn weight() {
     );
 }
 
-fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
+fn measure_weights(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     let cluster = Cluster::start(weights.len());
     let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     let clients: Vec<Client> = (0..names.len()).map(|at| cluster.client(at)).collect();
-    let all_at_once = change(&cluster, &clients[0], changes(weights));
+    let all_at_once = apply_changes(&cluster, &clients[0], changes(weights));
     wait_until_done(&cluster, &clients[0], &all_at_once.id);
     let layout =
         cluster.block_on(async { clients[0].admin().get_layout(GetLayoutRequest {}).await });
     let layout = Arc::new(layout.unwrap().into_inner());
     let ops = number_from_env("KVD_BENCH_OPS", 50_000);
     let mut tallies = Vec::new();
-    for (run, (_, way)) in WAYS.into_iter().enumerate() {
-        tallies.push(ask(&cluster, &clients, &layout, way, run as u64 * ops, ops / 2));
+    for (run, (_, routing)) in ROUTINGS.into_iter().enumerate() {
+        tallies.push(run_requests(&cluster, &clients, &layout, routing, run as u64 * ops, ops / 2));
     }
     let of_each: Vec<(NodeView, NodeStats)> =
         (0..names.len()).map(|at| own_view(&cluster, at)).collect();
@@ -546,12 +564,12 @@ fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     }
     let head = |of: [&str; 3]| format!("  | {:^31}", of.concat());
     print!("{:<24}{:>31}", "share of each node, %", "");
-    WAYS.iter().for_each(|(name, _)| print!("{}", head(["routing: ", name, ""])));
+    ROUTINGS.iter().for_each(|(name, _)| print!("{}", head(["routing: ", name, ""])));
     print!(
         "\n{:<6}{:>6}{:>11}{:>8}{:>8}{:>9}       ",
         "", "weight", "of weights", "fair", "copies", "records"
     );
-    WAYS.iter().for_each(|_| {
+    ROUTINGS.iter().for_each(|_| {
         print!("  | {:>7}{:>8}{:>8}{:>8}", "recv.", "coord.", "reads", "writes");
     });
     println!();
@@ -587,10 +605,10 @@ fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
 }
 
 /// Per-node counts of involvement in requests, by node index.
-struct Tally {
+struct NodeCounts {
     /// The client requests that each node received, according to its own counters, which kvtop
     /// shows.
-    asked: Vec<u64>,
+    received: Vec<u64>,
     /// The puts that each node coordinated. A get is always coordinated by the node that receives
     /// it.
     coordinated: Vec<u64>,
@@ -600,25 +618,25 @@ struct Tally {
     writes: Vec<u64>,
 }
 
-impl Tally {
+impl NodeCounts {
     fn columns(&self) -> [&[u64]; 4] {
-        [&self.asked, &self.coordinated, &self.reads, &self.writes]
+        [&self.received, &self.coordinated, &self.reads, &self.writes]
     }
 }
 
 /// Writes `count` new keys, reads each of them, and returns the per-node counts.
-fn ask(
+fn run_requests(
     cluster: &Cluster,
     clients: &[Client],
     layout: &Arc<LayoutView>,
-    way: Way,
+    routing: Routing,
     first: u64,
     count: u64,
-) -> Tally {
+) -> NodeCounts {
     let asked = || (0..clients.len()).map(|at| own_view(cluster, at).1).map(|it| it.gets + it.puts);
     let before: Vec<u64> = asked().collect();
-    let mut tally = Tally {
-        asked: Vec::new(),
+    let mut tally = NodeCounts {
+        received: Vec::new(),
         coordinated: vec![0; clients.len()],
         reads: vec![0; clients.len()],
         writes: vec![0; clients.len()],
@@ -638,10 +656,10 @@ fn ask(
                         if i >= first + count {
                             return (coordinators, parts);
                         }
-                        let at = match way {
-                            Way::First => 0,
-                            Way::InTurn => i as usize % clients.len(),
-                            Way::Replica => positions[first_replica(&layout, &key(i))],
+                        let at = match routing {
+                            Routing::First => 0,
+                            Routing::RoundRobin => i as usize % clients.len(),
+                            Routing::Replica => positions[first_replica(&layout, &key(i))],
                         };
                         let (coordinator, replicas) = send(&clients[at], kind, key(i)).await;
                         coordinators.push(positions[&coordinator]);
@@ -653,7 +671,7 @@ fn ask(
                     }
                 })
             };
-            for worker in (0..AT_ONCE).map(worker).collect::<Vec<_>>() {
+            for worker in (0..CONCURRENCY).map(worker).collect::<Vec<_>>() {
                 let (coordinators, parts) = worker.await.unwrap();
                 if kind == Kind::Put {
                     coordinators.into_iter().for_each(|at| tally.coordinated[at] += 1);
@@ -663,8 +681,12 @@ fn ask(
             }
         });
     }
-    tally.asked = asked().zip(before).map(|(now, before)| now - before).collect();
-    assert_eq!(tally.asked.iter().sum::<u64>(), 2 * count, "the benchmark must be the only client");
+    tally.received = asked().zip(before).map(|(now, before)| now - before).collect();
+    assert_eq!(
+        tally.received.iter().sum::<u64>(),
+        2 * count,
+        "the benchmark must be the only client"
+    );
     tally
 }
 

@@ -12,18 +12,18 @@
 pub mod measure;
 
 use bytes::Bytes;
-use measure::{Line, key, machine, number_from_env, warm};
+use measure::{Measurement, describe_machine, key, number_from_env, warm};
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, own_address};
+use tests::process::{Cluster, assign_own_address};
 use tests::random_bytes;
 use tests::rng::Rng;
 
-const AT_ONCE: u64 = 64;
+const CONCURRENCY: u64 = 64;
 const VALUE_BYTES: usize = 1024;
 
 /// A long timeout, so that a delayed put is measured instead of failing.
@@ -32,7 +32,7 @@ const TIMEOUT_MS: u32 = 60_000;
 /// The number of gets per table row.
 const GETS: u64 = 200_000;
 
-const TURNS: u64 = 20;
+const ROUNDS: u64 = 20;
 
 #[derive(Clone, Copy)]
 enum Op {
@@ -46,7 +46,7 @@ enum Op {
 
 /// The number of existing keys, and the latest context of each.
 struct Keys {
-    there: AtomicU64,
+    count: AtomicU64,
     /// The next RNG seed. Every client in every round gets its own, or a round would read the keys
     /// that the previous one left in the caches.
     seeds: AtomicU64,
@@ -62,69 +62,72 @@ impl Bench {
     /// Starts a cluster for up to `keys` keys.
     fn start(keys: u64) -> Self {
         let cluster = Cluster::start_with(3, |node| {
-            own_address(node);
+            assign_own_address(node);
             node.cache_mib = 256; // the default
         });
         let contexts = (0..keys).map(|_| std::sync::Mutex::default()).collect();
-        let keys = Arc::new(Keys { there: 0.into(), seeds: 1.into(), contexts });
+        let keys = Arc::new(Keys { count: 0.into(), seeds: 1.into(), contexts });
         Self { cluster, keys }
     }
 
     /// Runs one round of `count` requests.
-    fn turn(&self, line: &mut Line<'_>, (op, count): (Op, u64)) {
+    fn run_round(&self, line: &mut Measurement<'_>, (op, count): (Op, u64)) {
         let left = Arc::new(AtomicU64::new(count));
         // Reconnect for every round, because idle clients do not respond to pings.
         let clients = [0, 1, 2].map(|at| self.cluster.client(at));
         let worker = |at: u64| {
             let client = clients[at as usize % clients.len()].clone();
             let rng = Rng::new(self.keys.seeds.fetch_add(1, Ordering::Relaxed));
-            tokio::spawn(work(client, op, Arc::clone(&self.keys), Arc::clone(&left), rng))
+            tokio::spawn(run_worker(client, op, Arc::clone(&self.keys), Arc::clone(&left), rng))
         };
-        let all = async { futures_util::future::try_join_all((0..AT_ONCE).map(worker)).await };
-        line.turn(count, || self.cluster.block_on(all).unwrap().concat());
+        let all = async { futures_util::future::try_join_all((0..CONCURRENCY).map(worker)).await };
+        line.run_round(count, || self.cluster.block_on(all).unwrap().concat());
     }
 
     /// Runs all requests in a single round, and prints one table row.
     fn run(&self, what: &str, asked: (Op, u64)) {
-        let mut line = Line::begin(&self.cluster);
-        self.turn(&mut line, asked);
+        let mut line = Measurement::start(&self.cluster);
+        self.run_round(&mut line, asked);
         line.print(what);
     }
 
     /// Returns the disk bytes used per byte of values, counting files whose names start with
     /// `kind`.
-    fn room(&self, kind: &str) -> f64 {
+    fn space_amplification(&self, kind: &str) -> f64 {
         let stores = self.cluster.nodes.iter().map(|node| node.data_dir.join("store"));
         let files = stores.flat_map(|store| std::fs::read_dir(store).unwrap().flatten());
         let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(kind));
         let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
-        bytes as f64 / (self.keys.there.load(Ordering::Relaxed) * 3 * VALUE_BYTES as u64) as f64
+        bytes as f64 / (self.keys.count.load(Ordering::Relaxed) * 3 * VALUE_BYTES as u64) as f64
     }
 
-    fn print_room(&self) {
-        let [log, spare, database] = ["log", "spare", "shard"].map(|kind| self.room(kind));
+    fn print_space_amplification(&self) {
+        let [log, spare, database] =
+            ["log", "spare", "shard"].map(|kind| self.space_amplification(kind));
         let all = log + spare + database;
-        println!("    space amplification {all:.2}: log {log:.2}, spare {spare:.2}, database \
-             {database:.2}");
+        println!(
+            "    space amplification {all:.2}: log {log:.2}, spare {spare:.2}, database \
+             {database:.2}"
+        );
     }
 }
 
 /// Alternates rounds between the small and the large cluster, and prints both results and their
 /// ratio.
 fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
-    let mut lines = Line::begin_both(both.map(|(bench, ..)| &bench.cluster));
-    for _ in 0..TURNS {
+    let mut lines = Measurement::start_both(both.map(|(bench, ..)| &bench.cluster));
+    for _ in 0..ROUNDS {
         for ((bench, op, count), line) in both.into_iter().zip(&mut lines) {
             // Warm the page cache for every round, because some systems evict pages continuously. A
             // put reads no values.
             warm(&bench.cluster, if let Op::Get(_) = op { "" } else { "shard" });
-            bench.turn(line, (op, count / TURNS));
+            bench.run_round(line, (op, count / ROUNDS));
         }
     }
-    Line::print_both(lines, what);
+    Measurement::print_both(lines, what);
 }
 
-async fn work(
+async fn run_worker(
     client: Client,
     op: Op,
     keys: Arc<Keys>,
@@ -136,9 +139,9 @@ async fn work(
     let take = |left: u64| left.checked_sub(1);
     while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
         let i = match op {
-            Op::Put => keys.there.fetch_add(1, Ordering::Relaxed),
+            Op::Put => keys.count.fetch_add(1, Ordering::Relaxed),
             Op::Get(among) => rng.below(among as usize) as u64,
-            Op::Overwrite => rng.below(keys.there.load(Ordering::Relaxed) as usize) as u64,
+            Op::Overwrite => rng.below(keys.count.load(Ordering::Relaxed) as usize) as u64,
         };
         let seen = || keys.contexts[i as usize].lock().unwrap();
         let started = Instant::now();
@@ -164,31 +167,34 @@ async fn work(
 
 fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 1_000_000);
-    let (tenth, third) = (all / 10, all / 3 / TURNS * TURNS);
-    println!("{}\n\n{}", machine(), Line::HEAD);
+    let (tenth, third) = (all / 10, all / 3 / ROUNDS * ROUNDS);
+    println!("{}\n\n{}", describe_machine(), Measurement::HEADER);
     let before = all - third / 2;
     let mut many = Bench::start(before + third);
     many.run(&format!("new keys up to {before}"), (Op::Put, before));
     let few = Bench::start(2 * tenth);
     few.run(&format!("new keys up to {}", tenth / 2), (Op::Put, tenth / 2));
     compare("new keys", [(&few, Op::Put, tenth), (&many, Op::Put, third)]);
-    many.print_room();
+    many.print_space_amplification();
     compare("get", [(&few, Op::Get(tenth), GETS), (&many, Op::Get(all), GETS)]);
     drop(few);
     for count in [all, all / 4, all / 4] {
         many.run(&format!("overwrite {count}"), (Op::Overwrite, count));
-        many.print_room();
+        many.print_space_amplification();
     }
     let node = &mut many.cluster.nodes[0];
     node.kill();
     let started = Instant::now();
     node.start();
-    println!("a node killed under load serves requests again after {} ms", started.elapsed().as_millis());
+    println!(
+        "a node killed under load serves requests again after {} ms",
+        started.elapsed().as_millis()
+    );
     let minutes = number_from_env("KVD_BENCH_REST_MINUTES", 0);
     for minute in 1..=minutes {
         std::thread::sleep(Duration::from_secs(60));
         print!("after {minute} min idle:");
-        many.print_room();
+        many.print_space_amplification();
     }
-    println!("\n{}", machine());
+    println!("\n{}", describe_machine());
 }

@@ -25,7 +25,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// The number of workers in the latency probe. At one request per `REQUEST_INTERVAL` each, they
 /// send 2,000 per second.
 const WORKERS: usize = 16;
-const EVERY: Duration = Duration::from_millis(8);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(8);
 
 /// Starts a cluster without periodic anti-entropy, so that the benchmark controls when it runs.
 fn start() -> Cluster {
@@ -33,7 +33,7 @@ fn start() -> Cluster {
 }
 
 fn main() {
-    let wanted = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
+    let selected = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
     let sections: [(&str, fn()); 5] = [
         ("pause", pause),
         ("overload", overload),
@@ -42,7 +42,7 @@ fn main() {
         ("compare", compare),
     ];
     for (name, run) in sections {
-        if wanted.as_deref().is_none_or(|wanted| wanted == name) {
+        if selected.as_deref().is_none_or(|selected| selected == name) {
             println!("== {name}");
             run();
         }
@@ -55,39 +55,39 @@ fn pause() {
     let cluster = start();
     let clients = [cluster.client(0), cluster.client(2)];
     fill(&cluster, &clients, 0..10_000, 1024);
-    let healthy = notice(&clients, 10_000, Instant::now);
+    let healthy = measure_latency(&clients, 10_000, Instant::now);
     healthy.print("all up");
     cluster.nodes[1].signal(Signal::STOP);
-    let paused = notice(&clients, 10_000, Instant::now);
+    let paused = measure_latency(&clients, 10_000, Instant::now);
     cluster.nodes[1].signal(Signal::CONT);
     paused.print("one paused");
     println!("p99 is {:.1} times that with all nodes up", paused.p99() / healthy.p99());
-    notice(&clients, 10_000, Instant::now).print("after resuming");
+    measure_latency(&clients, 10_000, Instant::now).print("after resuming");
 }
 
 // === overload ===
 
 /// The concurrency at which throughput peaks. `OVERLOAD_CONCURRENCY` is far beyond it, and rejected
 /// requests are retried immediately.
-const ENOUGH: usize = 64;
-const TOO_MANY: usize = 12_000;
+const PEAK_CONCURRENCY: usize = 64;
+const OVERLOAD_CONCURRENCY: usize = 12_000;
 
 fn overload() {
     const STEADY: Duration = Duration::from_secs(30);
     let cluster = start();
     // Use only the second half of the run, because a new cluster has no checkpoints to write yet.
-    let before = rush(&cluster, ENOUGH, STEADY * 2, 0);
+    let before = run_closed_loop(&cluster, PEAK_CONCURRENCY, STEADY * 2, 0);
     let usual = mean(&before.by_second[30..60]);
-    println!("concurrency {ENOUGH}: {usual:.0} successful requests per second");
-    let during = rush(&cluster, TOO_MANY, Duration::from_secs(60), 1);
+    println!("concurrency {PEAK_CONCURRENCY}: {usual:.0} successful requests per second");
+    let during = run_closed_loop(&cluster, OVERLOAD_CONCURRENCY, Duration::from_secs(60), 1);
     println!(
-        "concurrency {TOO_MANY} for 60 s: {:.0} % of that, {:.0} per second rejected as \
+        "concurrency {OVERLOAD_CONCURRENCY} for 60 s: {:.0} % of that, {:.0} per second rejected as \
          overloaded, {:.0} per second failed otherwise",
         mean(&during.by_second[..60]) / usual * 100.0,
         during.refused as f64 / 60.0,
         during.failed as f64 / 60.0,
     );
-    let after = rush(&cluster, ENOUGH, STEADY * 2, 2);
+    let after = run_closed_loop(&cluster, PEAK_CONCURRENCY, STEADY * 2, 2);
     for (from, to) in [(0, 1), (1, 5), (5, 10), (10, 20), (20, 30), (30, 60)] {
         let part = mean(&after.by_second[from..to]) / usual * 100.0;
         println!("{from:>3} to {to} s later: {part:.0} %");
@@ -99,7 +99,7 @@ fn mean(counts: &[u64]) -> f64 {
 }
 
 #[derive(Default)]
-struct Rush {
+struct ClosedLoopStats {
     /// The number of successful requests in each second.
     by_second: Vec<u64>,
     refused: u64,
@@ -107,12 +107,15 @@ struct Rush {
 }
 
 /// Runs a closed loop of half gets and half puts with the given number of workers.
-fn rush(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> Rush {
+fn run_closed_loop(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> ClosedLoopStats {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
     let started = Instant::now();
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
-    let mut sum = Rush { by_second: vec![0; time.as_secs() as usize + 1], ..Rush::default() };
+    let mut sum = ClosedLoopStats {
+        by_second: vec![0; time.as_secs() as usize + 1],
+        ..ClosedLoopStats::default()
+    };
     let seconds = sum.by_second.len();
     runtime.block_on(async {
         let mut clients = Vec::new();
@@ -125,7 +128,8 @@ fn rush(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> Rush {
             let mut kv = clients[number % clients.len()].kv();
             let value = bytes::Bytes::from(vec![7; 1024]);
             tokio::spawn(async move {
-                let mut rush = Rush { by_second: vec![0; seconds], ..Rush::default() };
+                let mut rush =
+                    ClosedLoopStats { by_second: vec![0; seconds], ..ClosedLoopStats::default() };
                 for step in 0_u64.. {
                     if started.elapsed() > time {
                         break;
@@ -176,7 +180,7 @@ fn hints() {
     cluster.nodes[2].start();
     wait_for_state(&cluster, &clients[0], NodeState::Up);
     let started = Instant::now();
-    until(|| kept(&cluster, &clients[0]) == 0);
+    wait_until(|| pending_hints(&cluster, &clients[0]) == 0);
     let took = started.elapsed().as_secs_f64();
     println!(
         "{KEYS} hints of 1 KiB delivered in {took:.1} s: {:.0} per second",
@@ -191,17 +195,19 @@ fn converge() {
     let mut cluster = start();
     let clients = [cluster.client(0), cluster.client(1)];
     fill(&cluster, &clients, 0..KEYS, 1024);
-    let healthy = notice(&clients, KEYS, Instant::now);
+    let healthy = measure_latency(&clients, KEYS, Instant::now);
     for (from, missing) in [(KEYS, 5_000), (2 * KEYS, 50_000)] {
-        lose(&mut cluster, &clients, from..from + missing, 1024);
+        write_without_n3(&mut cluster, &clients, from..from + missing, 1024);
         let started = Instant::now();
-        repair_start(&cluster, &clients[0], "");
-        let busy = notice(&clients, KEYS, || {
-            until(|| all_matched(&cluster, &clients[0], started));
+        start_repair(&cluster, &clients[0], "");
+        let busy = measure_latency(&clients, KEYS, || {
+            wait_until(|| are_all_pairs_in_sync(&cluster, &clients[0], started));
             Instant::now()
         });
         let took = (busy.ended - started).as_secs_f64();
-        println!("{missing} of {KEYS} keys missing on one node: all pairs in sync after {took:.1} s");
+        println!(
+            "{missing} of {KEYS} keys missing on one node: all pairs in sync after {took:.1} s"
+        );
         healthy.print("before repair");
         busy.print("during repair");
         println!("p99 is {:.1} times that before the repair", busy.p99() / healthy.p99());
@@ -217,28 +223,29 @@ fn compare() {
     fill(&cluster, &clients, 0..KEYS, 64);
     println!("differing of {KEYS}   round n1~n3 s   CPU of all nodes s   repaired");
     for (from, differing) in [(KEYS, 0), (KEYS, 10), (2 * KEYS, 10_000)] {
-        lose(&mut cluster, &clients, from..from + differing, 64);
+        write_without_n3(&mut cluster, &clients, from..from + differing, 64);
         // Run one round first, so that no checkpoint from the load is still pending.
         if differing == 0 {
-            a_round(&cluster, &clients[0]);
+            run_repair_round(&cluster, &clients[0]);
         }
-        let cpu = cpu_us_of(&cluster);
-        let round = a_round(&cluster, &clients[0]);
+        let cpu = cluster_cpu_us(&cluster);
+        let round = run_repair_round(&cluster, &clients[0]);
         println!(
             "{differing:>12}           {:>8.2}   {:>16.2}   {:>12}",
             (round.ended_at_ms - round.started_at_ms) as f64 / 1000.0,
-            (cpu_us_of(&cluster) - cpu) as f64 / 1e6,
+            (cluster_cpu_us(&cluster) - cpu) as f64 / 1e6,
             round.repaired_last,
         );
     }
 }
 
 /// Starts anti-entropy on n1, and returns the result of its round with n3.
-fn a_round(cluster: &Cluster, client: &Client) -> PairView {
-    let pair = || pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3");
+fn run_repair_round(cluster: &Cluster, client: &Client) -> PairView {
+    let pair =
+        || repair_pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3");
     let before = pair().unwrap().1.rounds;
-    repair_start(cluster, client, "n1");
-    until(|| pair().is_some_and(|(_, pair)| pair.rounds > before && !pair.running));
+    start_repair(cluster, client, "n1");
+    wait_until(|| pair().is_some_and(|(_, pair)| pair.rounds > before && !pair.running));
     let (_, round) = pair().unwrap();
     assert!(round.error.is_empty(), "{}", round.error);
     round
@@ -247,7 +254,12 @@ fn a_round(cluster: &Cluster, client: &Client) -> PairView {
 // === shared helpers ===
 
 /// Writes keys while n3 is down, and drops their hints.
-fn lose(cluster: &mut Cluster, clients: &[Client], keys: std::ops::Range<u64>, bytes: usize) {
+fn write_without_n3(
+    cluster: &mut Cluster,
+    clients: &[Client],
+    keys: std::ops::Range<u64>,
+    bytes: usize,
+) {
     cluster.nodes[2].kill();
     wait_for_state(cluster, &clients[0], NodeState::Down);
     fill(cluster, clients, keys, bytes);
@@ -256,33 +268,33 @@ fn lose(cluster: &mut Cluster, clients: &[Client], keys: std::ops::Range<u64>, b
         let ask = HintsRequest { action, node: node.into(), target: "n3".into() };
         cluster.block_on(async { clients[0].admin().hints(ask).await }).unwrap();
     }
-    until(|| kept(cluster, &clients[0]) == 0);
+    wait_until(|| pending_hints(cluster, &clients[0]) == 0);
     cluster.nodes[2].start();
     wait_for_state(cluster, &clients[0], NodeState::Up);
     wait_for_state(cluster, &clients[1], NodeState::Up);
 }
 
 /// Returns the number of hints that n1 and n2 store for n3.
-fn kept(cluster: &Cluster, client: &Client) -> u64 {
+fn pending_hints(cluster: &Cluster, client: &Client) -> u64 {
     let ask = HintsRequest { action: HintAction::List.into(), ..Default::default() };
     let reply = cluster.block_on(async { client.admin().hints(ask).await }).unwrap().into_inner();
     reply.nodes.iter().flat_map(|node| &node.hints).map(|hint| hint.keys).sum()
 }
 
 fn wait_for_state(cluster: &Cluster, client: &Client, state: NodeState) {
-    until(|| {
+    wait_until(|| {
         let ask = proto::v1::GetClusterRequest::default();
         let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
         view.get_ref().nodes.iter().any(|node| node.name == "n3" && node.state() == state)
     });
 }
 
-fn repair_start(cluster: &Cluster, client: &Client, node: &str) {
+fn start_repair(cluster: &Cluster, client: &Client, node: &str) {
     let ask = RepairRequest { start: true, node: node.into() };
     cluster.block_on(async { client.admin().repair(ask).await }).unwrap();
 }
 
-fn pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
+fn repair_pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
     let ask = RepairRequest::default();
     let reply = cluster.block_on(async { client.admin().repair(ask).await }).unwrap().into_inner();
     let of = |node: proto::v1::RepairView| {
@@ -293,33 +305,33 @@ fn pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
 }
 
 /// Returns whether every pair was found in sync by a round that began after `since`.
-fn all_matched(cluster: &Cluster, client: &Client, since: Instant) -> bool {
+fn are_all_pairs_in_sync(cluster: &Cluster, client: &Client, since: Instant) -> bool {
     let since = std::time::SystemTime::now() - since.elapsed();
     let since = since.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
-    let pairs = pairs(cluster, client);
+    let pairs = repair_pairs(cluster, client);
     pairs.len() == 6 && pairs.iter().all(|(_, pair)| pair.matched_at_ms >= since)
 }
 
-fn until(mut is_so: impl FnMut() -> bool) {
+fn wait_until(mut condition: impl FnMut() -> bool) {
     let give_up = Instant::now() + Duration::from_secs(300);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < give_up, "timed out waiting for the condition");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn cpu_us_of(cluster: &Cluster) -> u64 {
+fn cluster_cpu_us(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum()
 }
 
 /// The client latencies and failures during one period.
-struct Noticed {
+struct LatencyStats {
     ended: Instant,
     latencies_us: Vec<u64>,
     failed: usize,
 }
 
-impl Noticed {
+impl LatencyStats {
     fn quantile(&self, q: f64) -> f64 {
         let at = ((self.latencies_us.len() - 1) as f64 * q) as usize;
         self.latencies_us[at] as f64 / 1000.0
@@ -344,7 +356,11 @@ impl Noticed {
 /// Measures client latency at 2,000 requests per second, for [`WINDOW`] or until `meanwhile`
 /// returns, whichever is later. Half of the requests are gets of `keys` existing keys, and half are
 /// puts of new keys.
-fn notice(clients: &[Client], keys: u64, meanwhile: impl FnOnce() -> Instant) -> Noticed {
+fn measure_latency(
+    clients: &[Client],
+    keys: u64,
+    meanwhile: impl FnOnce() -> Instant,
+) -> LatencyStats {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
     let run = std::time::UNIX_EPOCH.elapsed().unwrap();
@@ -356,7 +372,7 @@ fn notice(clients: &[Client], keys: u64, meanwhile: impl FnOnce() -> Instant) ->
             let client = Client::connect(&[address], Duration::from_secs(5)).await.unwrap();
             let (mut kv, value) = (client.kv(), bytes::Bytes::from(random_bytes(1024)));
             let (mut latencies, mut failed) = (Vec::new(), 0);
-            let mut tick = tokio::time::interval(EVERY);
+            let mut tick = tokio::time::interval(REQUEST_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             for step in 0.. {
                 tick.tick().await;
@@ -392,5 +408,5 @@ fn notice(clients: &[Client], keys: u64, meanwhile: impl FnOnce() -> Instant) ->
         failed += failures;
     }
     latencies_us.sort_unstable();
-    Noticed { ended, latencies_us, failed }
+    LatencyStats { ended, latencies_us, failed }
 }

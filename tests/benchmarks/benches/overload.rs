@@ -11,7 +11,7 @@
 pub mod measure;
 
 use bytes::Bytes;
-use measure::{cpu_us, keep_apart, memory_kib, number_from_env};
+use measure::{cpu_us, memory_kib, number_from_env, pin_to_separate_cores};
 use proto::client::Client;
 use proto::v1::{ErrorCode, GetRequest, PutRequest};
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tests::http::Connection;
-use tests::load::transport::{Reply, Request, Way};
-use tests::process::{Cluster, own_address};
+use tests::load::transport::{Reply, Request, Transport};
+use tests::process::{Cluster, assign_own_address};
 use tests::random_bytes;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -32,17 +32,17 @@ const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
 const KEYS: u64 = 10_000;
 const CONCURRENCY: usize = 64;
 /// The default overload factor, which `KVD_BENCH_TIMES` overrides.
-const TIMES: u64 = 4;
+const OVERLOAD_FACTOR: u64 = 4;
 /// The warm-up period, in which files reach their final size and checkpoints become regular.
-const WARM: Duration = Duration::from_secs(40);
+const WARM_UP: Duration = Duration::from_secs(40);
 const OVERLOAD: Duration = Duration::from_secs(60);
 /// How long one cluster is measured before switching to the other.
-const TURN: Duration = Duration::from_secs(10);
-const TURNS_BEFORE: u64 = 2;
-const TURNS_AFTER: u64 = 3;
+const ROUND_DURATION: Duration = Duration::from_secs(10);
+const ROUNDS_BEFORE: u64 = 2;
+const ROUNDS_AFTER: u64 = 3;
 const DEADLINE_MS: u32 = 1000;
 /// The maximum number of in-flight requests. Requests beyond it are counted as not sent.
-const UNDER_WAY_MAX: u64 = 6_000;
+const IN_FLIGHT_MAX: u64 = 6_000;
 const CONNECTIONS_PER_NODE: usize = 8;
 /// The HTTP pool size per node. Each in-flight HTTP/1.1 request needs its own connection, and one
 /// address may have 1,024.
@@ -79,17 +79,17 @@ struct Counts {
     ok: AtomicU64,
     overloaded: AtomicU64,
     failed: AtomicU64,
-    not_made: AtomicU64,
-    under_way: AtomicU64,
+    not_sent: AtomicU64,
+    in_flight: AtomicU64,
     refused_us: AtomicU64,
     latencies_us: Mutex<Vec<u64>>,
     /// The CPU time that the nodes used during the run.
     cpu_us: AtomicU64,
-    why: Mutex<BTreeMap<String, u64>>,
+    errors: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Counts {
-    fn line(&self, what: &str, took: Duration, peak: f64) -> f64 {
+    fn print_row(&self, what: &str, took: Duration, peak: f64) -> f64 {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let goodput = load(&self.ok) as f64 / took.as_secs_f64();
         let mut latencies = self.latencies_us.lock().unwrap().clone();
@@ -107,12 +107,12 @@ impl Counts {
             load(&self.cpu_us) as f64 / load(&self.ok).max(1) as f64,
             refused as f64 / took.as_secs_f64(),
             load(&self.failed),
-            load(&self.not_made),
+            load(&self.not_sent),
             quantile(0.5) as f64 / 1000.0,
             quantile(0.99) as f64 / 1000.0,
             load(&self.refused_us) as f64 / refused.max(1) as f64 / 1000.0,
         );
-        for (why, count) in &*self.why.lock().unwrap() {
+        for (why, count) in &*self.errors.lock().unwrap() {
             println!("{:<22} {count} {why}", "");
         }
         goodput
@@ -126,7 +126,7 @@ type Contexts = Arc<Vec<tokio::sync::Mutex<Bytes>>>;
 /// An HTTP connection pool for one node, like an application's.
 struct Pool {
     address: String,
-    idle: Mutex<Vec<Way>>,
+    idle: Mutex<Vec<Transport>>,
     free: Semaphore,
 }
 
@@ -139,19 +139,19 @@ impl Pool {
     async fn send(&self, request: &Request) -> Result<Reply, Status> {
         let _place = self.free.acquire().await.unwrap();
         let idle = self.idle.lock().unwrap().pop();
-        let mut way = match idle {
-            Some(way) => way,
-            None => Way::Http(Connection::open(&self.address).await?),
+        let mut transport = match idle {
+            Some(transport) => transport,
+            None => Transport::Http(Connection::open(&self.address).await?),
         };
-        let outcome = way.send(request).await;
-        self.idle.lock().unwrap().push(way); // it reconnects if necessary
+        let outcome = transport.send(request).await;
+        self.idle.lock().unwrap().push(transport); // it reconnects if necessary
         outcome
     }
 }
 
 /// The shared state for generating requests.
 #[derive(Clone)]
-struct Requests {
+struct RequestGenerator {
     clients: Arc<Vec<Client>>,
     /// One HTTP pool per node.
     pools: Arc<Vec<Pool>>,
@@ -161,13 +161,13 @@ struct Requests {
     nodes: Arc<Vec<u32>>,
 }
 
-impl Requests {
+impl RequestGenerator {
     fn cpu_us(&self) -> u64 {
         self.nodes.iter().map(|pid| cpu_us(*pid)).sum()
     }
 }
 
-async fn once(requests: &Requests, counts: &Counts) {
+async fn send_one(requests: &RequestGenerator, counts: &Counts) {
     let number = requests.made.fetch_add(1, Ordering::Relaxed);
     // Each key gets a put and then a get.
     let keys = (0..).map(|next| ((number / 2).wrapping_mul(7919) + next) % KEYS);
@@ -189,7 +189,7 @@ async fn once(requests: &Requests, counts: &Counts) {
         requests.pools[number as usize % requests.pools.len()].send(&request).await
     } else {
         let client = &requests.clients[number as usize % requests.clients.len()];
-        Way::Grpc(client.clone()).send(&request).await
+        Transport::Grpc(client.clone()).send(&request).await
     };
     let outcome = outcome.map(|reply| *context = reply.into_context());
     drop(context);
@@ -208,21 +208,21 @@ async fn once(requests: &Requests, counts: &Counts) {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
                 let no_answer = || format!("no response: {}", status.message());
                 let why = code.map_or_else(no_answer, |code| code.as_str_name().to_owned());
-                *counts.why.lock().unwrap().entry(why).or_default() += 1;
+                *counts.errors.lock().unwrap().entry(why).or_default() += 1;
             }
         }
     }
 }
 
 /// Runs a closed loop, in which each worker sends its next request as soon as it has a response.
-async fn closed(requests: &Requests, time: Duration) -> (Counts, Duration) {
+async fn run_closed_loop(requests: &RequestGenerator, time: Duration) -> (Counts, Duration) {
     let counts = Arc::new(Counts::default());
     let (started, cpu_before) = (Instant::now(), requests.cpu_us());
     let workers = (0..CONCURRENCY).map(|_| {
         let (requests, counts) = (requests.clone(), Arc::clone(&counts));
         tokio::spawn(async move {
             while started.elapsed() < time {
-                once(&requests, &counts).await;
+                send_one(&requests, &counts).await;
             }
         })
     });
@@ -235,7 +235,11 @@ async fn closed(requests: &Requests, time: Duration) -> (Counts, Duration) {
 }
 
 /// Runs an open loop at `rate` requests per second, regardless of the responses.
-async fn open(requests: &Requests, rate: f64, time: Duration) -> (Counts, Duration) {
+async fn run_open_loop(
+    requests: &RequestGenerator,
+    rate: f64,
+    time: Duration,
+) -> (Counts, Duration) {
     let counts = Arc::new(Counts::default());
     let (started, cpu_before) = (Instant::now(), requests.cpu_us());
     let mut made = 0_u64;
@@ -245,19 +249,19 @@ async fn open(requests: &Requests, rate: f64, time: Duration) -> (Counts, Durati
         let due = (started.elapsed().as_secs_f64() * rate) as u64;
         while made < due {
             made += 1;
-            if counts.under_way.load(Ordering::Relaxed) >= UNDER_WAY_MAX {
-                counts.not_made.fetch_add(1, Ordering::Relaxed);
+            if counts.in_flight.load(Ordering::Relaxed) >= IN_FLIGHT_MAX {
+                counts.not_sent.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
-            counts.under_way.fetch_add(1, Ordering::Relaxed);
+            counts.in_flight.fetch_add(1, Ordering::Relaxed);
             let (requests, counts) = (requests.clone(), Arc::clone(&counts));
             tokio::spawn(async move {
-                once(&requests, &counts).await;
-                counts.under_way.fetch_sub(1, Ordering::Relaxed);
+                send_one(&requests, &counts).await;
+                counts.in_flight.fetch_sub(1, Ordering::Relaxed);
             });
         }
     }
-    while counts.under_way.load(Ordering::Relaxed) > 0 {
+    while counts.in_flight.load(Ordering::Relaxed) > 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let took = started.elapsed();
@@ -270,16 +274,16 @@ fn memory_mib(cluster: &Cluster) -> u64 {
 }
 
 /// A cluster in its own memory cgroup, together with its load generator.
-struct Side {
+struct Testbed {
     cluster: Cluster,
-    requests: Requests,
+    requests: RequestGenerator,
     _group: Option<Cgroup>,
 }
 
-impl Side {
+impl Testbed {
     async fn start() -> Self {
         let cluster = Cluster::start_with(3, |node| {
-            own_address(node);
+            assign_own_address(node);
             node.env.push(("KVD_WRITE_BUFFER_MIB", "4".into()));
             node.env.push(("KVD_CLIENT_MIB", "64".into()));
         });
@@ -287,14 +291,16 @@ impl Side {
         let group = Cgroup::new(&nodes);
         match &group {
             Some(_) => println!("the nodes are limited to {} MiB in total", MEMORY_BYTES >> 20),
-            None => println!("failed to create a memory cgroup; memory is measured but not limited"),
+            None => {
+                println!("failed to create a memory cgroup; memory is measured but not limited")
+            }
         }
         let mut clients = Vec::new();
         for number in 0..CONNECTIONS_PER_NODE * cluster.nodes.len() {
             let address = [cluster.nodes[number % cluster.nodes.len()].address.clone()];
             clients.push(Client::connect(&address, Duration::from_secs(5)).await.unwrap());
         }
-        let requests = Requests {
+        let requests = RequestGenerator {
             clients: Arc::new(clients),
             pools: Arc::new(cluster.nodes.iter().map(|node| Pool::new(&node.address)).collect()),
             value: random_bytes(1024).into(),
@@ -307,14 +313,23 @@ impl Side {
 }
 
 /// Measures both clusters alternately, and returns the goodput of each round.
-async fn both_in_turn(sides: [&Side; 2], turns: u64, when: &str, peaks: [f64; 2]) -> [Vec<f64>; 2] {
+async fn measure_alternately(
+    sides: [&Testbed; 2],
+    turns: u64,
+    when: &str,
+    peaks: [f64; 2],
+) -> [Vec<f64>; 2] {
     let mut goodputs = [Vec::new(), Vec::new()];
     let began = Instant::now();
     for _ in 0..turns {
         for (at, name) in ["subject", "control"].into_iter().enumerate() {
             let from = began.elapsed().as_secs();
-            let (counts, took) = closed(&sides[at].requests, TURN).await;
-            goodputs[at].push(counts.line(&format!("{name}, {from} s {when}"), took, peaks[at]));
+            let (counts, took) = run_closed_loop(&sides[at].requests, ROUND_DURATION).await;
+            goodputs[at].push(counts.print_row(
+                &format!("{name}, {from} s {when}"),
+                took,
+                peaks[at],
+            ));
         }
     }
     goodputs
@@ -325,11 +340,11 @@ fn mean(all: &[f64]) -> f64 {
 }
 
 fn main() {
-    let times = number_from_env("KVD_BENCH_TIMES", TIMES);
+    let times = number_from_env("KVD_BENCH_TIMES", OVERLOAD_FACTOR);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let side = || runtime.block_on(Side::start());
+    let side = || runtime.block_on(Testbed::start());
     let (it, other) = (side(), side());
-    keep_apart(&[&it.requests.nodes[..], &other.requests.nodes[..]].concat());
+    pin_to_separate_cores(&[&it.requests.nodes[..], &other.requests.nodes[..]].concat());
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let most = scope.spawn(|| {
@@ -348,26 +363,26 @@ fn main() {
     assert_eq!(it.requests.nodes.iter().filter(lives).count(), 3);
 }
 
-async fn run(sides: [&Side; 2], times: u64) {
+async fn run(sides: [&Testbed; 2], times: u64) {
     println!(
         "                       goodput          cpu us  reject/s  failed not sent   p50 ms   \
          p99 ms   reject ms"
     );
     for side in sides {
-        closed(&side.requests, WARM).await; // lets files grow and checkpoints begin
+        run_closed_loop(&side.requests, WARM_UP).await; // lets files grow and checkpoints begin
     }
-    let before = both_in_turn(sides, TURNS_BEFORE, "before", [0.0; 2]).await;
+    let before = measure_alternately(sides, ROUNDS_BEFORE, "before", [0.0; 2]).await;
     let peaks = [mean(&before[0]), mean(&before[1])];
-    let (counts, took) = open(&sides[0].requests, peaks[0] * times as f64, OVERLOAD).await;
-    counts.line(&format!("{times}x overload, {} s", OVERLOAD.as_secs()), took, peaks[0]);
-    let after = both_in_turn(sides, TURNS_AFTER, "after", peaks).await;
+    let (counts, took) = run_open_loop(&sides[0].requests, peaks[0] * times as f64, OVERLOAD).await;
+    counts.print_row(&format!("{times}x overload, {} s", OVERLOAD.as_secs()), took, peaks[0]);
+    let after = measure_alternately(sides, ROUNDS_AFTER, "after", peaks).await;
     for (turn, goodput) in after[0].iter().enumerate() {
         // Compare with the mean of the control rounds just before and just after.
         let beside = mean(&after[1][turn.saturating_sub(1)..=turn]);
-        let from = 2 * TURN.as_secs() * turn as u64;
+        let from = 2 * ROUND_DURATION.as_secs() * turn as u64;
         println!(
             "{from} to {} s after, relative to the control: {:.0}%",
-            from + TURN.as_secs(),
+            from + ROUND_DURATION.as_secs(),
             goodput / beside * peaks[1] / peaks[0] * 100.0
         );
     }

@@ -15,7 +15,7 @@
 
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Member, Table};
-use kvd_core::placement::planner::{bits_wanted, fair_shares, plan};
+use kvd_core::placement::planner::{fair_shares, plan, required_partition_bits};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -25,7 +25,8 @@ const SPREAD: u8 = 7;
 
 fn main() {
     let args = std::env::args().skip(1).filter(|arg| !arg.starts_with('-'));
-    let mut sizes: Vec<usize> = args.map(|arg| arg.parse().expect("each argument must be a number of nodes")).collect();
+    let mut sizes: Vec<usize> =
+        args.map(|arg| arg.parse().expect("each argument must be a number of nodes")).collect();
     if sizes.is_empty() {
         sizes = vec![12, 50, 200, 1_000, 10_000];
     }
@@ -56,7 +57,7 @@ fn main() {
 
 /// Plans a new cluster, then each kind of change to it, and then a sequence of changes.
 fn measure(nodes: usize, zones: usize, heaviest: u32) {
-    let bits = bits_wanted(nodes, N, 8);
+    let bits = required_partition_bits(nodes, N, 8);
     let members = sorted((0..nodes).map(|i| member(i, zones, heaviest)).collect());
     let joined = |more: usize| {
         let new = (nodes..nodes + more).map(|i| member(i, zones, heaviest));
@@ -72,24 +73,24 @@ fn measure(nodes: usize, zones: usize, heaviest: u32) {
         1 << bits,
         if heaviest == 1 { "equal" } else { "1..8" }
     );
-    let first = line(&label, "bootstrap", None, &members, bits);
+    let first = measure_and_print(&label, "bootstrap", None, &members, bits);
     let changes = [("+1", joined(1)), ("-1", left), ("reweight", reweighed)];
     for (change, to) in changes.into_iter().chain([("+10%", joined(nodes.div_ceil(10)))]) {
-        line(&label, change, Some((&first, &members)), &to, bits);
+        measure_and_print(&label, change, Some((&first, &members)), &to, bits);
     }
-    history(&label, first, &members, bits, |i| member(i, zones, heaviest));
+    measure_sequence(&label, first, &members, bits, |i| member(i, zones, heaviest));
 }
 
 /// Plans twenty consecutive changes, with two joins for every removal and reweighting. Prints their
 /// total movement, the worst ratio of any step, and the load extremes.
-fn history(
+fn measure_sequence(
     label: &str,
     mut table: Table,
     members: &[Member],
     bits: u32,
     member: impl Fn(usize) -> Member,
 ) {
-    let (mut members, mut all, mut worst) = (members.to_vec(), Line::default(), 0.0_f64);
+    let (mut members, mut all, mut worst) = (members.to_vec(), PlanCost::default(), 0.0_f64);
     for step in 0..20 {
         let mut to = members.clone();
         let some = (step * 7 + 3) % to.len();
@@ -99,8 +100,8 @@ fn history(
             _ => to[some].weight = 1 + to[some].weight % 8,
         }
         let to = sorted(to);
-        let (line, next) = change(Some((&table, &members)), &to, bits, 1);
-        worst = worst.max(line.moved as f64 / line.must);
+        let (line, next) = measure_change(Some((&table, &members)), &to, bits, 1);
+        worst = worst.max(line.moved as f64 / line.lower_bound);
         all.add(&line);
         (table, members) = (next, to);
     }
@@ -109,42 +110,50 @@ fn history(
 }
 
 /// Measures one plan and prints its table row.
-fn line(
+fn measure_and_print(
     label: &str,
     name: &str,
     from: Option<(&Table, &[Member])>,
     to: &[Member],
     bits: u32,
 ) -> Table {
-    let (line, table) = change(from, to, bits, if to.len() > 5_000 { 3 } else { 7 });
+    let (line, table) = measure_change(from, to, bits, if to.len() > 5_000 { 3 } else { 7 });
     line.print(label, name);
     table
 }
 
 /// The cost of one plan, or the total of several.
-struct Line {
+struct PlanCost {
     max: f64,
     min: f64,
     moved: usize,
-    must: f64,
+    lower_bound: f64,
     /// The duration of each run, in milliseconds.
     times: Vec<f64>,
     table_bytes: usize,
     delta_bytes: usize,
 }
 
-impl Default for Line {
+impl Default for PlanCost {
     fn default() -> Self {
         let times = Vec::new();
-        Self { max: 0.0, min: 9.9, moved: 0, must: 0.0, times, table_bytes: 0, delta_bytes: 0 }
+        Self {
+            max: 0.0,
+            min: 9.9,
+            moved: 0,
+            lower_bound: 0.0,
+            times,
+            table_bytes: 0,
+            delta_bytes: 0,
+        }
     }
 }
 
-impl Line {
+impl PlanCost {
     fn add(&mut self, other: &Self) {
         (self.max, self.min) = (self.max.max(other.max), self.min.min(other.min));
         self.moved += other.moved;
-        self.must += other.must;
+        self.lower_bound += other.lower_bound;
         self.times.extend(&other.times);
         self.table_bytes = other.table_bytes;
         self.delta_bytes += other.delta_bytes;
@@ -158,7 +167,7 @@ impl Line {
             self.max,
             self.min,
             self.moved,
-            self.moved as f64 / self.must,
+            self.moved as f64 / self.lower_bound,
             times[times.len() / 2],
             times[times.len() - 1],
             self.table_bytes,
@@ -168,12 +177,12 @@ impl Line {
 }
 
 /// Plans a change `runs` times.
-fn change(
+fn measure_change(
     from: Option<(&Table, &[Member])>,
     to: &[Member],
     bits: u32,
     runs: usize,
-) -> (Line, Table) {
+) -> (PlanCost, Table) {
     let before = from.map(|(table, members)| table.relabelled(members, to));
     let mut times = Vec::new();
     let mut table = None;
@@ -183,18 +192,18 @@ fn change(
         times.push(start.elapsed().as_secs_f64() * 1e3);
     }
     let table = table.unwrap();
-    let (fair, has) = (fair(to, bits), loads(&table, to));
+    let (fair, has) = (fair_replicas(to, bits), loads(&table, to));
     let ratios = has.iter().zip(&fair).map(|(&load, fair)| load as f64 / fair);
     let (max, min) = ratios.fold((0.0, f64::MAX), |(max, min), x| (x.max(max), x.min(min)));
     let had: BTreeMap<Uid, f64> = from.map_or_else(BTreeMap::new, |(_, members)| {
-        members.iter().map(|member| member.uid).zip(self::fair(members, bits)).collect()
+        members.iter().map(|member| member.uid).zip(self::fair_replicas(members, bits)).collect()
     });
     let had = to.iter().map(|member| had.get(&member.uid).copied().unwrap_or_default());
     let must = fair.iter().zip(had).map(|(fair, had)| (fair - had).max(0.0)).sum();
-    let moved = moved(before.as_ref(), &table);
+    let moved = count_moved(before.as_ref(), &table);
     let table_bytes = 2 * usize::from(N) * table.partitions();
     let delta_bytes = delta(before.as_ref(), &table).len();
-    (Line { max, min, moved, must, times, table_bytes, delta_bytes }, table)
+    (PlanCost { max, min, moved, lower_bound: must, times, table_bytes, delta_bytes }, table)
 }
 
 fn member(i: usize, zones: usize, heaviest: u32) -> Member {
@@ -214,7 +223,7 @@ fn sorted(mut members: Vec<Member>) -> Vec<Member> {
 }
 
 /// Returns each member's fair share, in replicas.
-fn fair(members: &[Member], bits: u32) -> Vec<f64> {
+fn fair_replicas(members: &[Member], bits: u32) -> Vec<f64> {
     let fair = fair_shares(members, N, bits, SPREAD).unwrap();
     fair.iter().map(|share| share.num as f64 / share.den as f64).collect()
 }
@@ -233,7 +242,7 @@ fn loads(table: &Table, members: &[Member]) -> Vec<usize> {
     loads
 }
 
-fn moved(before: Option<&Table>, after: &Table) -> usize {
+fn count_moved(before: Option<&Table>, after: &Table) -> usize {
     let Some(before) = before else { return after.partitions() * usize::from(N) };
     let pairs = rows(before).zip(rows(after));
     pairs.map(|(old, new)| new.iter().filter(|slot| !old.contains(slot)).count()).sum()

@@ -11,27 +11,27 @@
 
 pub mod measure;
 
-use measure::{cpu_us, cpu_us_of_all, keep_apart, number_from_env};
+use measure::{cpu_us, machine_cpu_us, number_from_env, pin_to_separate_cores};
 use rustix::process::setpriority_process;
 use std::time::Duration;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, own_address};
-use tests::siege::{ATTACKS, Attack, Siege, talks};
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, assign_own_address};
+use tests::siege::{ATTACKS, Attack, Siege, record_traffic};
 
 /// The highest nice value.
-const LEAST_PRIORITY: i32 = 19;
+const LOWEST_PRIORITY: i32 = 19;
 
 fn main() {
     let seconds = |name, or| Duration::from_secs(number_from_env(name, or));
     let (each, all) = (seconds("KVD_BENCH_EACH_SECONDS", 10), seconds("KVD_BENCH_ALL_SECONDS", 60));
-    let cluster = Cluster::start_with(3, own_address);
+    let cluster = Cluster::start_with(3, assign_own_address);
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
     }
     if number_from_env("KVD_BENCH_APART", 0) == 1 {
-        keep_apart(&cluster.nodes.iter().map(|node| node.pid()).collect::<Vec<_>>());
+        pin_to_separate_cores(&cluster.nodes.iter().map(|node| node.pid()).collect::<Vec<_>>());
     }
-    let (recorded, large) = talks(&cluster);
+    let (recorded, large) = record_traffic(&cluster);
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
     println!(
         "{:<14} {:>7} {:>9} {:>9} {:>9} {:>9} {:>12} {:>9} {:>9}",
@@ -46,30 +46,30 @@ fn main() {
         "machine"
     );
     let measure = |what: &str, attacks: &[Attack], time: Duration| {
-        let all = Options::default();
-        let options = Options { per_second: Some(200), by_http: all.sessions / 2, ..all };
+        let all = LoadOptions::default();
+        let options = LoadOptions { per_second: Some(200), http_sessions: all.sessions / 2, ..all };
         let load = Load::start(&cluster.nodes, options);
         let siege = (!attacks.is_empty()).then(|| {
             let begin = || {
                 // On Linux this applies to the calling thread, and to the threads that it starts.
-                setpriority_process(None, LEAST_PRIORITY).unwrap();
-                Siege::begin(attacks, addresses.clone(), recorded.clone(), large.clone(), 7)
+                setpriority_process(None, LOWEST_PRIORITY).unwrap();
+                Siege::start(attacks, addresses.clone(), recorded.clone(), large.clone(), 7)
             };
             std::thread::scope(|scope| scope.spawn(begin).join().unwrap())
         });
         let cpu = || cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum::<u64>();
-        let (of_nodes, of_all) = (cpu(), cpu_us_of_all());
+        let (of_nodes, of_all) = (cpu(), machine_cpu_us());
         std::thread::sleep(time); // the measurement period
-        let (of_nodes, of_all) = (cpu() - of_nodes, cpu_us_of_all() - of_all);
+        let (of_nodes, of_all) = (cpu() - of_nodes, machine_cpu_us() - of_all);
         let connections = siege.as_ref().map_or(0, Siege::connections);
         let history = load.stop();
         drop(siege);
-        let summary = Summary::of(&history);
+        let summary = Summary::from_history(&history);
         let failed = ["get", "put", "delete"].map(|kind| {
-            let counts = summary.of_kind(kind);
+            let counts = summary.stats_for(kind);
             counts.failed + counts.indeterminate
         });
-        let ms = |kind, part| summary.of_kind(kind).quantile_us(part) as f64 / 1000.0;
+        let ms = |kind, part| summary.stats_for(kind).quantile_us(part) as f64 / 1000.0;
         let cores = |us: u64| us as f64 / time.as_micros() as f64;
         println!(
             "{what:<14} {:>7} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {connections:>12} {:>9.2} {:>9.2}",
@@ -91,6 +91,8 @@ fn main() {
     measure("all combined", &ATTACKS, all);
     measure("none", &[], each);
     let downs: usize = cluster.nodes.iter().map(|node| node.log().matches(" down: ").count()).sum();
-    println!("latencies in ms; cores used by the nodes and by the machine; nodes were reported down \
-         {downs} times");
+    println!(
+        "latencies in ms; cores used by the nodes and by the machine; nodes were reported down \
+         {downs} times"
+    );
 }

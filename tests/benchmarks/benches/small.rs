@@ -12,7 +12,7 @@ pub mod measure;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use measure::{Line, key, machine, number_from_env, warm};
+use measure::{Measurement, describe_machine, key, number_from_env, warm};
 use proto::client::Client;
 use proto::v1::{GetRequest, PutManyRequest, PutRequest, put_outcome};
 use std::ops::Range;
@@ -22,11 +22,11 @@ use tests::random_bytes;
 use tests::rng::Rng;
 
 const VALUE_BYTES: usize = 100;
-const TOGETHER: u64 = 256;
-const BATCHES_AT_ONCE: usize = 8;
-const TURNS: u64 = 10;
-const GETS_A_TURN: u64 = 10_000;
-const GETS_AT_ONCE: usize = 64;
+const BATCH_SIZE: u64 = 256;
+const BATCH_CONCURRENCY: usize = 8;
+const ROUNDS: u64 = 10;
+const GETS_PER_ROUND: u64 = 10_000;
+const GET_CONCURRENCY: usize = 64;
 
 async fn put(client: &Client, keys: Range<u64>, value: &Bytes) {
     let put = |i| PutRequest { key: key(i), value: value.clone(), ..PutRequest::default() };
@@ -49,66 +49,67 @@ impl Bench {
     fn start(keys: u64) -> Self {
         let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // the default
         let bench = Self { cluster, keys };
-        let mut line = Line::begin(&bench.cluster);
+        let mut line = Measurement::start(&bench.cluster);
         bench.put(&mut line, 0..bench.keys_before(0));
         line.print(&format!("put, up to {}", bench.keys_before(0)));
         bench
     }
 
-    fn keys_before(&self, turn: u64) -> u64 {
-        self.keys * (2 * TURNS + turn) / (3 * TURNS)
+    fn keys_before(&self, round: u64) -> u64 {
+        self.keys * (2 * ROUNDS + round) / (3 * ROUNDS)
     }
 
-    fn put(&self, line: &mut Line<'_>, Range { start, end }: Range<u64>) {
+    fn put(&self, line: &mut Measurement<'_>, Range { start, end }: Range<u64>) {
         let client = &self.cluster.client(0); // reconnect, because an idle client does not respond to pings
         let value = &Bytes::from(random_bytes(VALUE_BYTES));
-        let batches = stream::iter((start..end).step_by(TOGETHER as usize)).map(|at| async move {
-            let started = Instant::now();
-            put(client, at..end.min(at + TOGETHER), value).await;
-            started.elapsed().as_micros() as u64
-        });
-        let batches = batches.buffer_unordered(BATCHES_AT_ONCE);
-        line.turn(end - start, || self.cluster.block_on(batches.collect()));
+        let batches =
+            stream::iter((start..end).step_by(BATCH_SIZE as usize)).map(|at| async move {
+                let started = Instant::now();
+                put(client, at..end.min(at + BATCH_SIZE), value).await;
+                started.elapsed().as_micros() as u64
+            });
+        let batches = batches.buffer_unordered(BATCH_CONCURRENCY);
+        line.run_round(end - start, || self.cluster.block_on(batches.collect()));
     }
 
-    fn get(&self, line: &mut Line<'_>, turn: u64) {
-        let (client, mut rng) = (self.cluster.client(0), Rng::new(turn + 1));
-        let keys = (0..GETS_A_TURN).map(|_| key(rng.below(self.keys as usize) as u64));
+    fn get(&self, line: &mut Measurement<'_>, round: u64) {
+        let (client, mut rng) = (self.cluster.client(0), Rng::new(round + 1));
+        let keys = (0..GETS_PER_ROUND).map(|_| key(rng.below(self.keys as usize) as u64));
         let gets = stream::iter(keys).map(|key| async {
             let (mut kv, started) = (client.kv(), Instant::now());
             let got = kv.get(GetRequest { key, ..GetRequest::default() }).await.unwrap();
             assert_eq!(got.get_ref().siblings.len(), 1);
             started.elapsed().as_micros() as u64
         });
-        let gets = gets.buffer_unordered(GETS_AT_ONCE);
-        line.turn(GETS_A_TURN, || self.cluster.block_on(gets.collect()));
+        let gets = gets.buffer_unordered(GET_CONCURRENCY);
+        line.run_round(GETS_PER_ROUND, || self.cluster.block_on(gets.collect()));
     }
 }
 
 /// Alternates rounds between the small and the large node, and prints both results and their ratio.
-fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Line<'_>, u64)) {
-    let mut lines = Line::begin_both(both.map(|bench| &bench.cluster));
-    for turn in 0..TURNS {
+fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Measurement<'_>, u64)) {
+    let mut lines = Measurement::start_both(both.map(|bench| &bench.cluster));
+    for round in 0..ROUNDS {
         for (bench, line) in both.iter().zip(&mut lines) {
             warm(&bench.cluster, ""); // every round, because some systems evict pages continuously
-            take(bench, line, turn);
+            take(bench, line, round);
         }
     }
-    Line::print_both(lines, what);
+    Measurement::print_both(lines, what);
 }
 
 fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 10_000_000);
-    println!("{}\n\n{}", machine(), Line::HEAD);
+    println!("{}\n\n{}", describe_machine(), Measurement::HEADER);
     let (many, few) = (Bench::start(all), Bench::start(all / 10));
-    compare("put", [&few, &many], |bench, line, turn| {
-        bench.put(line, bench.keys_before(turn)..bench.keys_before(turn + 1));
+    compare("put", [&few, &many], |bench, line, round| {
+        bench.put(line, bench.keys_before(round)..bench.keys_before(round + 1));
     });
     compare("get", [&few, &many], Bench::get);
     // A node catches up between rounds, so only this uninterrupted run shows its sustained rate and
     // worst put latency.
-    let mut line = Line::begin(&many.cluster);
+    let mut line = Measurement::start(&many.cluster);
     many.put(&mut line, all..all + all / 2);
     line.print("put, 50% more keys");
-    println!("\n{}", machine());
+    println!("\n{}", describe_machine());
 }

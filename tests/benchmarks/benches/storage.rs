@@ -21,8 +21,8 @@ use kvd_core::value::Value;
 use kvd_core::version::hlc::Counter;
 use kvd_core::version::object::{Object, Record};
 use kvd_core::version::vector::{Actor, Clock, Dot};
-use kvd_storage::disk::{Disk, DiskFile, RealDisk, Room};
-use kvd_storage::identity::Directory;
+use kvd_storage::disk::{Disk, DiskFile, DiskSpace, RealDisk};
+use kvd_storage::identity::DataDirectory;
 use kvd_storage::wal::SEGMENT_BYTES;
 use kvd_storage::{Store, StoreOptions, record};
 use redb::{ReadableDatabase, ReadableTable, TableDefinition};
@@ -50,15 +50,15 @@ trait Engine {
 }
 
 fn key(i: u64) -> Key {
-    Key::new(KeyspaceId::of("default"), Bytes::from(format!("user:{i:019}"))).unwrap()
+    Key::new(KeyspaceId::from_name("default"), Bytes::from(format!("user:{i:019}"))).unwrap()
 }
 
 /// Returns the object that a replica stores for a 1 KiB value. Every engine gets the same bytes.
 fn object(version: u64) -> Object {
-    object_of(version, 1024)
+    object_with_length(version, 1024)
 }
 
-fn object_of(version: u64, length: usize) -> Object {
+fn object_with_length(version: u64, length: usize) -> Object {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
     clock.advance(dot);
@@ -76,7 +76,7 @@ fn object_of(version: u64, length: usize) -> Object {
         request: RequestId(version.into()),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        expires_at_ms: None,
     };
     Object::from_parts(clock, [(dot, record)])
 }
@@ -87,7 +87,7 @@ fn stored_key(i: u64) -> Vec<u8> {
 
 /// Decodes and verifies the old record, merges the new object into it, and returns the encoded
 /// result.
-fn merged(old: Option<Bytes>, new: &Object) -> Vec<u8> {
+fn merge_record(old: Option<Bytes>, new: &Object) -> Vec<u8> {
     let mut object = old.map_or_else(Object::default, |bytes| record::decode(&[], bytes).unwrap());
     object.merge(new);
     record::encode(&[], &object)
@@ -95,31 +95,31 @@ fn merged(old: Option<Bytes>, new: &Object) -> Vec<u8> {
 
 /// The bytes written to a store's WAL and to its database.
 #[derive(Debug, Default)]
-struct Written {
+struct WriteCounters {
     log: AtomicU64,
     database: AtomicU64,
 }
 
-impl Written {
-    fn now(&self) -> [u64; 2] {
+impl WriteCounters {
+    fn snapshot(&self) -> [u64; 2] {
         [&self.log, &self.database].map(|it| it.load(Ordering::Relaxed))
     }
 }
 
 /// A disk wrapper that counts the bytes written to the WAL and to the database.
 #[derive(Debug)]
-struct CountedDisk(RealDisk, Arc<Written>);
+struct CountingDisk(RealDisk, Arc<WriteCounters>);
 
 #[derive(Debug)]
-struct CountedFile(Box<dyn DiskFile>, Arc<Written>, bool);
+struct CountingFile(Box<dyn DiskFile>, Arc<WriteCounters>, bool);
 
-impl Disk for CountedDisk {
+impl Disk for CountingDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.list()
     }
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let is_log = !name.starts_with("shard");
-        Ok(Box::new(CountedFile(self.0.open(name)?, Arc::clone(&self.1), is_log)))
+        Ok(Box::new(CountingFile(self.0.open(name)?, Arc::clone(&self.1), is_log)))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.0.rename(from, to)
@@ -127,24 +127,24 @@ impl Disk for CountedDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.0.remove(name)
     }
-    fn sync_names(&self) -> io::Result<()> {
-        self.0.sync_names()
+    fn sync_directory(&self) -> io::Result<()> {
+        self.0.sync_directory()
     }
     fn len(&self, name: &str) -> io::Result<u64> {
         self.0.len(name)
     }
-    fn used(&self, name: &str) -> io::Result<u64> {
-        self.0.used(name)
+    fn allocated_bytes(&self, name: &str) -> io::Result<u64> {
+        self.0.allocated_bytes(name)
     }
-    fn room(&self) -> Room {
-        self.0.room()
+    fn disk_space(&self) -> DiskSpace {
+        self.0.disk_space()
     }
-    fn place(&self) -> String {
-        self.0.place()
+    fn location(&self) -> String {
+        self.0.location()
     }
 }
 
-impl DiskFile for CountedFile {
+impl DiskFile for CountingFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }
@@ -165,11 +165,11 @@ impl DiskFile for CountedFile {
     fn sync(&self) -> io::Result<()> {
         self.0.sync()
     }
-    fn forget_cached(&self) -> io::Result<()> {
-        self.0.forget_cached()
+    fn evict_cached(&self) -> io::Result<()> {
+        self.0.evict_cached()
     }
-    fn fill(&self, len: u64) -> io::Result<()> {
-        self.0.fill(len)
+    fn zero_fill(&self, len: u64) -> io::Result<()> {
+        self.0.zero_fill(len)
     }
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.0.allocate(len)
@@ -179,19 +179,19 @@ impl DiskFile for CountedFile {
     }
 }
 
-struct Ours {
+struct KvdEngine {
     store: Store,
-    written: Arc<Written>,
-    disk: Arc<CountedDisk>,
-    _directory: Directory,
+    written: Arc<WriteCounters>,
+    disk: Arc<CountingDisk>,
+    _directory: DataDirectory,
 }
 
-impl Ours {
+impl KvdEngine {
     fn open(path: &Path) -> Self {
-        let mut directory = Directory::open(path).unwrap();
-        let written = Arc::<Written>::default();
+        let mut directory = DataDirectory::open(path).unwrap();
+        let written = Arc::<WriteCounters>::default();
         let disk = RealDisk::new(&path.join("store")).unwrap();
-        let disk = Arc::new(CountedDisk(disk, Arc::clone(&written)));
+        let disk = Arc::new(CountingDisk(disk, Arc::clone(&written)));
         let opened: Arc<dyn Disk> = disk.clone();
         let options = StoreOptions {
             cache_bytes: CACHE_BYTES,
@@ -206,17 +206,20 @@ impl Ours {
     /// Returns the disk space that the database uses, in bytes.
     fn database_bytes(&self) -> u64 {
         let names = self.disk.list().unwrap().into_iter();
-        names.filter(|it| it.starts_with("shard")).map(|it| self.disk.used(&it).unwrap()).sum()
+        names
+            .filter(|it| it.starts_with("shard"))
+            .map(|it| self.disk.allocated_bytes(&it).unwrap())
+            .sum()
     }
 }
 
-impl Drop for Ours {
+impl Drop for KvdEngine {
     fn drop(&mut self) {
         self.store.close(); // otherwise its threads would compete with the next store
     }
 }
 
-impl Engine for Ours {
+impl Engine for KvdEngine {
     fn put(&mut self, keys: &[u64], version: u64) {
         let object = object(version);
         // Submit the group in one call, like the writes of one peer message.
@@ -257,7 +260,7 @@ impl Engine for Redb {
                 let stored = stored_key(*i);
                 let old = table.get(&stored[..]).unwrap();
                 let old = old.map(|bytes| Bytes::copy_from_slice(bytes.value()));
-                let merged = merged(old, &new);
+                let merged = merge_record(old, &new);
                 table.insert(&stored[..], &merged[..]).unwrap();
             }
         }
@@ -296,7 +299,7 @@ impl Engine for Fjall {
         for i in keys {
             let stored = stored_key(*i);
             let old = self.keyspace.get(&stored).unwrap();
-            let merged = merged(old.map(|bytes| Bytes::copy_from_slice(&bytes)), &new);
+            let merged = merge_record(old.map(|bytes| Bytes::copy_from_slice(&bytes)), &new);
             batch.insert(&self.keyspace, stored, &merged[..]);
         }
         batch.commit().unwrap();
@@ -309,18 +312,18 @@ impl Engine for Fjall {
 }
 
 #[derive(Clone, Copy)]
-struct Used {
+struct ResourceUsage {
     cpu_us: u64,
     written: u64,
 }
 
-fn used() -> Used {
+fn resource_usage() -> ResourceUsage {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
     let io = std::fs::read_to_string("/proc/self/io").unwrap();
     let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
-    Used { cpu_us: ticks * 10_000, written: written.parse().unwrap() }
+    ResourceUsage { cpu_us: ticks * 10_000, written: written.parse().unwrap() }
 }
 
 fn random(state: &mut u64) -> u64 {
@@ -333,9 +336,9 @@ fn random(state: &mut u64) -> u64 {
 /// Waits up to ten seconds until the engine's background threads are nearly idle.
 fn wait_until_quiet() {
     for _ in 0..20 {
-        let before = used().cpu_us;
+        let before = resource_usage().cpu_us;
         std::thread::sleep(Duration::from_millis(500));
-        if used().cpu_us - before <= 10_000 {
+        if resource_usage().cpu_us - before <= 10_000 {
             return;
         }
     }
@@ -346,12 +349,12 @@ fn number_from_env(name: &str) -> Option<u64> {
 }
 
 /// Calls `measure` on a new, fully loaded store of each engine.
-fn with_each(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
+fn with_each_engine(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
     let all: Vec<u64> = (0..KEYS).collect();
     for &name in names {
         let dir = tempfile::tempdir().unwrap();
         let mut engine: Box<dyn Engine> = match name {
-            "kvd" => Box::new(Ours::open(dir.path())),
+            "kvd" => Box::new(KvdEngine::open(dir.path())),
             "redb" => Box::new(Redb::open(dir.path())),
             _ => Box::new(Fjall::open(dir.path())),
         };
@@ -362,9 +365,9 @@ fn with_each(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
     }
 }
 
-fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
+fn measure_puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
     let (mut state, mut version) = (0x2545_f491_4f6c_dd1d, 2);
-    let (before, started) = (used(), Instant::now());
+    let (before, started) = (resource_usage(), Instant::now());
     let mut latencies = Vec::new();
     while started.elapsed() < run {
         let keys: Vec<u64> = (0..group).map(|_| random(&mut state) % KEYS).collect();
@@ -376,7 +379,7 @@ fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
     let took = started.elapsed();
     engine.settle();
     wait_until_quiet(); // deferred work counts toward the cost of the puts
-    let after = used();
+    let after = resource_usage();
     let puts = latencies.len() * group;
     latencies.sort_unstable();
     let quantile = |q: f64| latencies[((latencies.len() - 1) as f64 * q) as usize];
@@ -390,20 +393,20 @@ fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
     );
 }
 
-fn gets(name: &str, engine: &dyn Engine, run: Duration) {
+fn measure_gets(name: &str, engine: &dyn Engine, run: Duration) {
     let mut state = 0x2545_f491_4f6c_dd1d;
     for (what, span) in [("hot", 10_000), ("all", KEYS)] {
         for i in 0..span {
             engine.get(i);
         }
-        let (before, started, mut gets) = (used(), Instant::now(), 0);
+        let (before, started, mut gets) = (resource_usage(), Instant::now(), 0);
         while started.elapsed() < run {
             for _ in 0..1000 {
                 assert!(engine.get(random(&mut state) % span));
             }
             gets += 1000;
         }
-        let cpu = used().cpu_us - before.cpu_us;
+        let cpu = resource_usage().cpu_us - before.cpu_us;
         println!(
             "{name:<6} get {what:<5} {:>9.0} gets/s {:>38.2} CPU us/get",
             gets as f64 / started.elapsed().as_secs_f64(),
@@ -414,55 +417,55 @@ fn gets(name: &str, engine: &dyn Engine, run: Duration) {
 
 /// Overwrites random keys `all` times, and prints the cost of the second half and the space
 /// amplification.
-fn overwrite(engine: &mut Ours, all: u64, length: usize) {
+fn measure_overwrites(engine: &mut KvdEngine, all: u64, length: usize) {
     const GROUP: u64 = 64;
     let mut state = 0x2545_f491_4f6c_dd1d;
-    let (mut before, mut written) = (used(), [0, 0]);
+    let (mut before, mut written) = (resource_usage(), [0, 0]);
     let groups = all / GROUP;
     for group in 0..groups {
         if group == groups / 2 {
-            (before, written) = (used(), engine.written.now());
+            (before, written) = (resource_usage(), engine.written.snapshot());
         }
-        let object = object_of(all + group, length);
+        let object = object_with_length(all + group, length);
         let keys = (0..GROUP).map(|_| random(&mut state) % all);
         let waiting: Vec<_> = keys.map(|it| engine.store.merge(key(it), object.clone())).collect();
         waiting.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
     }
-    let (after, puts) = (engine.written.now(), groups / 2 * GROUP);
+    let (after, puts) = (engine.written.snapshot(), groups / 2 * GROUP);
     println!(
         "{length} bytes, {all:>9} keys: overwrite {:>5.1} CPU us, {:>5} B to the log and {:>5} B \
          to the database; space amplification {:.2}, of which the database is {:.2}",
-        (used().cpu_us - before.cpu_us) as f64 / puts as f64,
+        (resource_usage().cpu_us - before.cpu_us) as f64 / puts as f64,
         (after[0] - written[0]) / puts,
         (after[1] - written[1]) / puts,
-        engine.store.facts().data_bytes as f64 / (all * length as u64) as f64,
+        engine.store.stats().data_bytes as f64 / (all * length as u64) as f64,
         engine.database_bytes() as f64 / (all * length as u64) as f64,
     );
 }
 
 /// Inserts keys in groups up to several sizes. At each size, prints the cost of the last tenth of
 /// the inserts and of a get.
-fn growth(path: &Path, length: usize) {
+fn measure_growth(path: &Path, length: usize) {
     const GROUP: u64 = 64;
-    let mut engine = Ours::open(path);
+    let mut engine = KvdEngine::open(path);
     for all in [100_000, 300_000, 1_000_000, 3_000_000] {
-        let (there, window) = (engine.store.facts().keys, all / 10);
-        let (mut before, mut slowest) = (used(), Duration::ZERO);
+        let (there, window) = (engine.store.stats().keys, all / 10);
+        let (mut before, mut slowest) = (resource_usage(), Duration::ZERO);
         for first in (there..all).step_by(GROUP as usize) {
             if first.abs_diff(all - window) < GROUP {
-                before = used();
+                before = resource_usage();
             }
             let began = Instant::now();
-            let object = object_of(first + 1, length);
+            let object = object_with_length(first + 1, length);
             let keys = first..(first + GROUP).min(all);
             let waiting: Vec<_> =
                 keys.map(|it| engine.store.merge(key(it), object.clone())).collect();
             waiting.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
             slowest = slowest.max(began.elapsed());
         }
-        let put = used();
+        let put = resource_usage();
         engine.settle(); // deferred work must not count toward the gets
-        let settled = used();
+        let settled = resource_usage();
         let (mut state, gets) = (0x2545_f491_4f6c_dd1d, 200_000);
         for _ in 0..gets {
             assert!(engine.get(random(&mut state) % all));
@@ -473,9 +476,9 @@ fn growth(path: &Path, length: usize) {
             (put.cpu_us - before.cpu_us) as f64 / window as f64,
             (put.written - before.written) / window,
             slowest.as_millis(),
-            (used().cpu_us - settled.cpu_us) as f64 / f64::from(gets),
+            (resource_usage().cpu_us - settled.cpu_us) as f64 / f64::from(gets),
         );
-        overwrite(&mut engine, all, length);
+        measure_overwrites(&mut engine, all, length);
     }
 }
 
@@ -485,18 +488,19 @@ fn main() {
     let asked: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if asked == ["growth"] {
         for length in [1024, 100] {
-            growth(tempfile::tempdir().unwrap().path(), length);
+            measure_growth(tempfile::tempdir().unwrap().path(), length);
         }
         return;
     }
-    let wanted = |name: &&str| asked.is_empty() || asked.iter().any(|asked| asked == name);
-    let names: Vec<&str> = ["redb", "kvd", "fjall"].into_iter().filter(wanted).collect();
+    let is_selected = |name: &&str| asked.is_empty() || asked.iter().any(|asked| asked == name);
+    let names: Vec<&str> = ["redb", "kvd", "fjall"].into_iter().filter(is_selected).collect();
     let run = Duration::from_secs(number_from_env("KVD_BENCH_SECONDS").unwrap_or(3));
-    let put =
-        |group: u64| with_each(&names, |name, engine| puts(name, engine, group as usize, run));
+    let put = |group: u64| {
+        with_each_engine(&names, |name, engine| measure_puts(name, engine, group as usize, run))
+    };
     if let Some(group) = number_from_env("KVD_BENCH_GROUP") {
         return put(group);
     }
     [1, 8, 32, 128].into_iter().for_each(put);
-    with_each(&names, |name, engine| gets(name, engine, run));
+    with_each_engine(&names, |name, engine| measure_gets(name, engine, run));
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
-use kvd_coordinator::value::{compress, restore};
+use kvd_coordinator::value::{compress, decompress};
 use kvd_core::value::Codec;
 
 /// Values of 1 KiB, 64 KiB and 1 MiB.
@@ -21,7 +21,7 @@ fn main() {
 }
 
 /// Advances a linear congruential generator and returns its next number.
-fn step(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
     *state >> 33
 }
@@ -30,7 +30,8 @@ fn step(state: &mut u64) -> u64 {
 fn records(length: usize) -> Bytes {
     let (mut text, mut state) = (String::new(), 7);
     while text.len() < length {
-        let (user, amount, at) = (step(&mut state), step(&mut state) % 10_000, step(&mut state));
+        let (user, amount, at) =
+            (next_random(&mut state), next_random(&mut state) % 10_000, next_random(&mut state));
         text += &format!(r#"{{"user_id":{user},"state":"active","amount":{amount},"at":{at}}},"#);
     }
     text.truncate(length);
@@ -40,46 +41,46 @@ fn records(length: usize) -> Bytes {
 /// Generates incompressible bytes.
 fn noise(length: usize) -> Bytes {
     let mut state = 7;
-    std::iter::repeat_with(|| step(&mut state) as u8).take(length).collect()
+    std::iter::repeat_with(|| next_random(&mut state) as u8).take(length).collect()
 }
 
-fn compressing(bencher: Bencher<'_, '_>, codec: Codec, value: Bytes) {
+fn bench_compress(bencher: Bencher<'_, '_>, codec: Codec, value: Bytes) {
     let bencher = bencher.counter(BytesCount::new(value.len()));
     bencher.bench_local(|| compress(codec, black_box(&value)));
 }
 
-fn restoring(bencher: Bencher<'_, '_>, codec: Codec, length: usize) {
+fn bench_decompress(bencher: Bencher<'_, '_>, codec: Codec, length: usize) {
     let kept = compress(codec, &records(length));
     let bencher = bencher.counter(BytesCount::new(length));
-    bencher.bench_local(|| restore(black_box(&kept)));
+    bencher.bench_local(|| decompress(black_box(&kept)));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn lz4_compress(bencher: Bencher<'_, '_>, length: usize) {
-    compressing(bencher, Codec::Lz4, records(length));
+    bench_compress(bencher, Codec::Lz4, records(length));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn lz4_compress_noise(bencher: Bencher<'_, '_>, length: usize) {
-    compressing(bencher, Codec::Lz4, noise(length));
+    bench_compress(bencher, Codec::Lz4, noise(length));
 }
 
 #[divan::bench(args = LENGTHS)]
-fn lz4_restore(bencher: Bencher<'_, '_>, length: usize) {
-    restoring(bencher, Codec::Lz4, length);
+fn lz4_decompress(bencher: Bencher<'_, '_>, length: usize) {
+    bench_decompress(bencher, Codec::Lz4, length);
 }
 
 #[divan::bench(args = LENGTHS)]
 fn zstd_compress(bencher: Bencher<'_, '_>, length: usize) {
-    compressing(bencher, Codec::Zstd, records(length));
+    bench_compress(bencher, Codec::Zstd, records(length));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn zstd_compress_noise(bencher: Bencher<'_, '_>, length: usize) {
-    compressing(bencher, Codec::Zstd, noise(length));
+    bench_compress(bencher, Codec::Zstd, noise(length));
 }
 
 #[divan::bench(args = LENGTHS)]
-fn zstd_restore(bencher: Bencher<'_, '_>, length: usize) {
-    restoring(bencher, Codec::Zstd, length);
+fn zstd_decompress(bencher: Bencher<'_, '_>, length: usize) {
+    bench_decompress(bencher, Codec::Zstd, length);
 }

@@ -64,7 +64,9 @@ fn attribute_call(token: &TokenTree) -> Option<String> {
         TokenTree::Group(arguments) => arguments.stream().into_iter().last(),
         last => Some(last),
     };
-    let Some(TokenTree::Literal(text)) = text else { panic!("#[{method}] requires a string argument") };
+    let Some(TokenTree::Literal(text)) = text else {
+        panic!("#[{method}] requires a string argument")
+    };
     Some(format!(".{method}({text})"))
 }
 

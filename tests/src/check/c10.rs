@@ -4,29 +4,29 @@
 //! the read must not return A, regardless of clock skew. The rule applies to gets in strict
 //! keyspaces and to final reads in all keyspaces. Runs in O(n log n) time.
 
-use super::graph::{Graph, versions};
-use super::{Violation, returned};
+use super::graph::{KeyGraph, versions};
+use super::{Violation, format_versions};
 use crate::history::{Action, History, Op};
 
 /// Finds reads that return several values, or a value that a newer write had superseded.
-pub fn newest(history: &History) -> Vec<Violation> {
-    let of_key = |graph: &Graph<'_>| {
+pub fn check_last_write_wins(history: &History) -> Vec<Violation> {
+    let of_key = |graph: &KeyGraph<'_>| {
         let gets = if history.run.strict { &graph.gets[..] } else { &[] };
         let reads = gets.iter().chain(&graph.finals).copied();
-        let last = last_begun(graph);
+        let last = latest_acknowledged_writes(graph);
         let judged = reads.filter_map(|read| {
             let before = last.partition_point(|(ended_ns, _)| *ended_ns < read.invoked_ns);
-            judge(graph, read, last[..before].last()?.1)
+            check_read(graph, read, last[..before].last()?.1)
         });
         judged.collect::<Vec<_>>()
     };
-    Graph::of_keys(history).iter().flat_map(of_key).collect()
+    KeyGraph::from_history(history).iter().flat_map(of_key).collect()
 }
 
 /// Returns each write's acknowledgement time, paired with the most recently invoked of the writes
 /// acknowledged by then.
-fn last_begun<'a>(graph: &Graph<'a>) -> Vec<(u64, &'a Op)> {
-    let acked = graph.writes.iter().filter_map(|write| Some((write.ok_ns()?, *write)));
+fn latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
+    let acked = graph.writes.iter().filter_map(|write| Some((write.succeeded_at_ns()?, *write)));
     let mut acked: Vec<(u64, &Op)> = acked.collect();
     acked.sort_by_key(|(ended_ns, _)| *ended_ns);
     for at in 1..acked.len() {
@@ -39,23 +39,23 @@ fn last_begun<'a>(graph: &Graph<'a>) -> Vec<(u64, &'a Op)> {
 }
 
 /// Checks one read. `last` is the most recently invoked of the writes acknowledged before the read.
-fn judge(graph: &Graph<'_>, read: &Op, last: &Op) -> Option<Violation> {
-    let violation = |value: &str, words| {
-        Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), words })
+fn check_read(graph: &KeyGraph<'_>, read: &Op, last: &Op) -> Option<Violation> {
+    let violation = |value: &str, message| {
+        Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), message })
     };
     let shown = match versions(read) {
         [] => None,
         [only] => Some(&only.value[..]),
-        _ => return violation("", format!("{read} returned {}", returned(read))),
+        _ => return violation("", format!("{read} returned {}", format_versions(read))),
     };
     let may_be_shown = |write: &Op| {
         write.may_have_been_stored()
             && read.ended_ns.is_some_and(|ended| write.invoked_ns < ended)
-            && write.ok_ns().is_none_or(|ended| ended >= last.invoked_ns)
+            && write.succeeded_at_ns().is_none_or(|ended| ended >= last.invoked_ns)
     };
     let is_right = match shown {
         // C9 reports values that were never written.
-        Some(value) => graph.put_of(value).is_none_or(may_be_shown),
+        Some(value) => graph.find_put(value).is_none_or(may_be_shown),
         None => {
             let mut deletes = graph.writes.iter().rev(); // the latest delete is the most likely match
             deletes.any(|it| matches!(it.action, Action::Delete { .. }) && may_be_shown(it))
@@ -64,21 +64,22 @@ fn judge(graph: &Graph<'_>, read: &Op, last: &Op) -> Option<Violation> {
     if is_right {
         return None;
     }
-    let words = format!("{read} returned {}, but {last} was acknowledged earlier", returned(read));
-    violation(last.value().unwrap_or_default(), words)
+    let message =
+        format!("{read} returned {}, but {last} was acknowledged earlier", format_versions(read));
+    violation(last.value().unwrap_or_default(), message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::script::{history, values};
+    use crate::check::script::{parse_history, violation_values};
 
-    fn judged(script: &str) -> Vec<String> {
-        values(&newest(&history(script)))
+    fn violating_values(script: &str) -> Vec<String> {
+        violation_values(&check_last_write_wins(&parse_history(script)))
     }
 
     #[test]
-    fn of_writes_one_after_the_other_the_last_is_shown_and_of_others_any() {
+    fn read_may_return_last_sequential_or_any_concurrent_write() {
         let right = "
             0-10 s1 put a
             11-12 s2 get a
@@ -92,15 +93,15 @@ mod tests {
             90-95 s1 delete
             96-99 s3 get
             100-110 s3 final d";
-        assert_eq!(judged(right), [""; 0]);
+        assert_eq!(violating_values(right), [""; 0]);
     }
 
     #[test]
-    fn an_older_value_two_at_once_and_a_deleted_one_are_caught() {
-        assert_eq!(judged("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a"), ["b"]);
-        assert_eq!(judged("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a b"), [""]);
-        assert_eq!(judged("0-10 s1 put a\n 20-30 s1 delete\n 40-50 s2 final a"), [""]);
-        assert_eq!(judged("0-10 s1 put a\n 20-30 s2 get"), ["a"]);
-        assert_eq!(judged("0-10 s1 delete\n 20-30 s1 put a\n 40-50 s2 get"), ["a"]);
+    fn stale_multiple_and_deleted_values_are_reported() {
+        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a"), ["b"]);
+        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a b"), [""]);
+        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 delete\n 40-50 s2 final a"), [""]);
+        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s2 get"), ["a"]);
+        assert_eq!(violating_values("0-10 s1 delete\n 20-30 s1 put a\n 40-50 s2 get"), ["a"]);
     }
 }

@@ -10,52 +10,54 @@ use std::collections::BTreeMap;
 
 /// Finds values that a read returned although no put of that key had been invoked with them, or
 /// although their put was reported as not applied. Also finds dots that identify two writes.
-pub fn phantoms(history: &History) -> Vec<Violation> {
+pub fn find_phantoms(history: &History) -> Vec<Violation> {
     let puts = history.ops.iter().filter_map(|op| Some(((&op.key[..], op.value()?), op)));
     let puts: BTreeMap<(&str, &str), &Op> = puts.collect();
     let mut named = BTreeMap::new();
     let mut found = Vec::new();
     for op in &history.ops {
-        found.extend(named_twice(op, &mut named));
+        found.extend(find_duplicate_dots(op, &mut named));
         for version in versions(op) {
             let put = puts.get(&(&op.key[..], &version.value[..]));
-            if let Some(why) = why_phantom(put.copied(), op) {
-                let words = format!("{op} returned {version}, which {why}");
+            if let Some(why) = phantom_reason(put.copied(), op) {
+                let message = format!("{op} returned {version}, which {why}");
                 let (key, value) = (op.key.clone(), version.value.clone());
-                found.push(Violation { check: "C9", key, value, words });
+                found.push(Violation { check: "C9", key, value, message });
             }
         }
     }
     found
 }
 
-fn why_phantom(put: Option<&Op>, read: &Op) -> Option<String> {
+fn phantom_reason(put: Option<&Op>, read: &Op) -> Option<String> {
     let put = match put {
         None => return Some("was never written to this key".into()),
         Some(put) => put,
     };
     match (&put.outcome, read.ended_ns) {
         (Outcome::DefiniteFail(why), _) => Some(format!("was rejected: {put}: {why}")),
-        (_, Some(ended_ns)) if put.invoked_ns > ended_ns => Some(format!("was written later: {put}")),
+        (_, Some(ended_ns)) if put.invoked_ns > ended_ns => {
+            Some(format!("was written later: {put}"))
+        }
         _ => None,
     }
 }
 
 /// Records the dots that an operation reports, and returns a violation for each dot that already
 /// identifies a different write.
-fn named_twice<'a>(
+fn find_duplicate_dots<'a>(
     op: &'a Op,
     named: &mut BTreeMap<(&'a str, Dot), (String, &'a Op)>,
 ) -> Vec<Violation> {
-    let own = op.answer().and_then(|answer| answer.dot);
+    let own = op.response().and_then(|answer| answer.dot);
     let own_name = op.value().map_or_else(|| format!("the delete of op {}", op.id), str::to_owned);
     let read = versions(op).iter().map(|version| (version.dot, version.value.clone()));
     let mut found = Vec::new();
     for (dot, name) in read.chain(own.map(|dot| (dot, own_name))) {
         let (before, by) = named.entry((&op.key, dot)).or_insert_with(|| (name.clone(), op));
         if *before != name {
-            let words = format!("the dot {dot} names {before} in {by}, and {name} in {op}");
-            found.push(Violation { check: "C9", key: op.key.clone(), value: name, words });
+            let message = format!("the dot {dot} names {before} in {by}, and {name} in {op}");
+            found.push(Violation { check: "C9", key: op.key.clone(), value: name, message });
         }
     }
     found
@@ -64,55 +66,67 @@ fn named_twice<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::script::{history, values};
+    use crate::check::script::{parse_history, violation_values};
     use crate::history::Action;
 
     #[test]
-    fn values_that_were_put_or_may_have_been_are_no_phantoms() {
+    fn acknowledged_and_indeterminate_values_are_not_phantoms() {
         let sound = "
             0-10 s1 put a
             20-? s1 put b over a
             15-18 s2 get a
             30-40 s2 get a b
             50-60 s9 final b";
-        assert_eq!(phantoms(&history(sound)), []);
+        assert_eq!(find_phantoms(&parse_history(sound)), []);
     }
 
     #[test]
-    fn a_value_that_nobody_put_is_a_phantom() {
-        let found = phantoms(&history("0-10 s1 put a\n20-30 s2 get a x\n40-50 s9 final x"));
-        assert_eq!(values(&found), ["x", "x"]);
-        assert!(found[0].words.contains("returned x@18:1, which was never written to this key"), "{}", found[0]);
+    fn unwritten_value_is_a_phantom() {
+        let found =
+            find_phantoms(&parse_history("0-10 s1 put a\n20-30 s2 get a x\n40-50 s9 final x"));
+        assert_eq!(violation_values(&found), ["x", "x"]);
+        assert!(
+            found[0].message.contains("returned x@18:1, which was never written to this key"),
+            "{}",
+            found[0]
+        );
     }
 
     #[test]
-    fn a_value_of_another_key_is_a_phantom() {
-        let mut history = history("0-10 s1 put a\n20-30 s2 get a");
+    fn value_from_another_key_is_a_phantom() {
+        let mut history = parse_history("0-10 s1 put a\n20-30 s2 get a");
         history.ops[0].key = "other".into();
-        assert_eq!(values(&phantoms(&history)), ["a"]);
+        assert_eq!(violation_values(&find_phantoms(&history)), ["a"]);
     }
 
     #[test]
-    fn a_value_whose_put_was_refused_is_a_phantom() {
-        let found = phantoms(&history("0-10! s1 put a\n20-30 s2 get a"));
-        assert_eq!(values(&found), ["a"]);
-        assert!(found[0].words.contains("was rejected: the put of a (op 0"), "{}", found[0]);
+    fn value_of_a_rejected_put_is_a_phantom() {
+        let found = find_phantoms(&parse_history("0-10! s1 put a\n20-30 s2 get a"));
+        assert_eq!(violation_values(&found), ["a"]);
+        assert!(found[0].message.contains("was rejected: the put of a (op 0"), "{}", found[0]);
     }
 
     #[test]
-    fn a_value_read_before_it_was_put_is_a_phantom() {
-        assert_eq!(values(&phantoms(&history("0-10 s2 get a\n20-30 s1 put a"))), ["a"]);
+    fn value_read_before_its_put_is_a_phantom() {
+        assert_eq!(
+            violation_values(&find_phantoms(&parse_history("0-10 s2 get a\n20-30 s1 put a"))),
+            ["a"]
+        );
     }
 
     #[test]
-    fn one_dot_for_two_writes_is_told() {
-        let mut history = history("0-10 s1 put a\n20-30 s1 put b\n40-50 s1 delete over a");
-        assert_eq!(phantoms(&history), []);
+    fn duplicate_dot_is_reported() {
+        let mut history = parse_history("0-10 s1 put a\n20-30 s1 put b\n40-50 s1 delete over a");
+        assert_eq!(find_phantoms(&history), []);
         let first = history.ops[0].outcome.clone();
         history.ops[1].outcome = first;
-        let found = phantoms(&history);
-        assert_eq!(values(&found), ["b"]);
-        assert!(found[0].words.starts_with("the dot 1:1 names a in the put of a"), "{}", found[0]);
+        let found = find_phantoms(&history);
+        assert_eq!(violation_values(&found), ["b"]);
+        assert!(
+            found[0].message.starts_with("the dot 1:1 names a in the put of a"),
+            "{}",
+            found[0]
+        );
         assert!(matches!(history.ops[2].action, Action::Delete { .. }));
     }
 }

@@ -4,7 +4,7 @@ use crate::history::{Action, History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The operations on one key of a history.
-pub(super) struct Graph<'a> {
+pub(super) struct KeyGraph<'a> {
     pub(super) key: &'a str,
     /// Successful gets in invocation order, excluding final reads.
     pub(super) gets: Vec<&'a Op>,
@@ -17,25 +17,25 @@ pub(super) struct Graph<'a> {
     covering: BTreeMap<&'a str, Vec<&'a Op>>,
 }
 
-impl<'a> Graph<'a> {
+impl<'a> KeyGraph<'a> {
     /// Builds a graph for each key in the history, sorted by key.
-    pub(super) fn of_keys(history: &'a History) -> Vec<Self> {
+    pub(super) fn from_history(history: &'a History) -> Vec<Self> {
         let mut by_key: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
         for op in &history.ops {
             by_key.entry(&op.key).or_default().push(op);
         }
-        by_key.into_iter().map(|(key, ops)| Self::of_key(key, ops)).collect()
+        by_key.into_iter().map(|(key, ops)| Self::from_ops(key, ops)).collect()
     }
 
-    fn of_key(key: &'a str, mut ops: Vec<&'a Op>) -> Self {
+    fn from_ops(key: &'a str, mut ops: Vec<&'a Op>) -> Self {
         ops.sort_by_key(|op| op.invoked_ns);
         let (gets, finals, writes) = (Vec::new(), Vec::new(), Vec::new());
         let (puts, covering) = (BTreeMap::new(), BTreeMap::new());
         let mut graph = Self { key, gets, finals, writes, puts, covering };
         for op in ops {
             match &op.action {
-                Action::Get => graph.gets.extend(op.ok_ns().map(|_| op)),
-                Action::Final => graph.finals.extend(op.ok_ns().map(|_| op)),
+                Action::Get => graph.gets.extend(op.succeeded_at_ns().map(|_| op)),
+                Action::Final => graph.finals.extend(op.succeeded_at_ns().map(|_| op)),
                 Action::Put { .. } | Action::Delete { .. } => graph.add_write(op),
             }
         }
@@ -46,7 +46,10 @@ impl<'a> Graph<'a> {
         self.writes.push(op);
         if let Some(value) = op.value() {
             let before = self.puts.insert(value, op);
-            assert!(before.is_none(), "two operations put {value}; the checkers require unique values");
+            assert!(
+                before.is_none(),
+                "two operations put {value}; the checkers require unique values"
+            );
         }
         if op.may_have_been_stored() {
             for version in op.covers() {
@@ -56,13 +59,13 @@ impl<'a> Graph<'a> {
     }
 
     /// Returns the operation that wrote this value.
-    pub(super) fn put_of(&self, value: &str) -> Option<&'a Op> {
+    pub(super) fn find_put(&self, value: &str) -> Option<&'a Op> {
         self.puts.get(value).copied()
     }
 
     /// Visits every value that `from` covered, directly or transitively. Each value is visited once
     /// across all calls that share the same `seen` set.
-    pub(super) fn covered_below(
+    pub(super) fn visit_covered(
         &self,
         from: &'a Op,
         seen: &mut BTreeSet<&'a str>,
@@ -72,7 +75,7 @@ impl<'a> Graph<'a> {
         while let Some(version) = below.pop() {
             if seen.insert(&version.value) {
                 each(&version.value);
-                below.extend(self.put_of(&version.value).into_iter().flat_map(|op| op.covers()));
+                below.extend(self.find_put(&version.value).into_iter().flat_map(|op| op.covers()));
             }
         }
     }
@@ -101,5 +104,5 @@ impl<'a> Graph<'a> {
 
 /// Returns the versions in a read's response.
 pub(super) fn versions(read: &Op) -> &[Version] {
-    read.answer().map(|answer| &answer.versions[..]).unwrap_or_default()
+    read.response().map(|answer| &answer.versions[..]).unwrap_or_default()
 }

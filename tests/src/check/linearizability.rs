@@ -11,11 +11,11 @@ pub type State = Option<u64>;
 
 /// The state that a step observed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum Observation {
     /// The step did not observe the state.
-    Whatever,
+    Any,
     /// The step observed exactly this state.
-    This(State),
+    Exactly(State),
     /// The step observed a state other than this one.
     Not(State),
 }
@@ -24,22 +24,22 @@ pub enum Found {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     /// The time at which the operation was invoked.
-    pub asked: u64,
+    pub invoked_at: u64,
     /// The time of the response. If `None`, there was no response, so the operation may have taken
     /// effect at any time after its invocation, or not at all.
-    pub answered: Option<u64>,
+    pub completed_at: Option<u64>,
     /// The state that the operation observed.
-    pub found: Found,
+    pub observed: Observation,
     /// The state that the operation wrote, or `None` if it changed nothing.
-    pub left: Option<State>,
+    pub written: Option<State>,
 }
 
 impl Step {
-    pub(super) fn fits(&self, state: State) -> bool {
-        match self.found {
-            Found::Whatever => true,
-            Found::This(found) => found == state,
-            Found::Not(other) => other != state,
+    pub(super) fn is_valid_in(&self, state: State) -> bool {
+        match self.observed {
+            Observation::Any => true,
+            Observation::Exactly(found) => found == state,
+            Observation::Not(other) => other != state,
         }
     }
 }
@@ -49,10 +49,10 @@ impl Step {
 /// # Errors
 /// If no linearization exists. The error lists the steps that cannot extend the longest valid
 /// prefix.
-pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
-    let mut steps: Vec<&Step> = steps.iter().filter(|step| matters(step, steps)).collect();
-    steps.sort_by_key(|step| step.asked);
-    let answered = steps.iter().filter(|step| step.answered.is_some()).count();
+pub fn check_linearizable(steps: &[Step]) -> Result<(), Vec<Step>> {
+    let mut steps: Vec<&Step> = steps.iter().filter(|step| is_relevant(step, steps)).collect();
+    steps.sort_by_key(|step| step.invoked_at);
+    let answered = steps.iter().filter(|step| step.completed_at.is_some()).count();
     let nothing = (vec![0_u64; steps.len().div_ceil(64)], 0, None);
     let (mut waiting, mut known) = (vec![nothing], HashSet::new());
     let mut furthest = (0, Vec::new());
@@ -60,19 +60,24 @@ pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
         if count == answered {
             return Ok(());
         }
-        let next = next(&steps, &happened);
+        let next = next_candidates(&steps, &happened);
         if count >= furthest.0 {
             furthest = (count, next.clone());
         }
-        let fitting: Vec<usize> = next.into_iter().filter(|at| steps[*at].fits(state)).collect();
-        let looks = fitting.iter().find(|at| steps[**at].left.is_none()).copied();
+        let fitting: Vec<usize> =
+            next.into_iter().filter(|at| steps[*at].is_valid_in(state)).collect();
+        let looks = fitting.iter().find(|at| steps[**at].written.is_none()).copied();
         // The stack is popped from the end, so push the earliest invocation last.
         for at in looks.map_or(fitting, |at| vec![at]).into_iter().rev() {
             let mut happened = happened.clone();
             happened[at / 64] |= 1 << (at % 64);
-            let state = steps[at].left.unwrap_or(state);
+            let state = steps[at].written.unwrap_or(state);
             if known.insert((happened.clone(), state)) {
-                waiting.push((happened, count + usize::from(steps[at].answered.is_some()), state));
+                waiting.push((
+                    happened,
+                    count + usize::from(steps[at].completed_at.is_some()),
+                    state,
+                ));
             }
         }
     }
@@ -81,25 +86,28 @@ pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
 
 /// Returns whether a step constrains the search. A write that got no response and was never
 /// observed can be assumed not to have happened.
-fn matters(step: &Step, steps: &[Step]) -> bool {
-    let is_seen =
-        || steps.iter().any(|other| step.left.is_some_and(|it| other.found == Found::This(it)));
-    let may_hide = || steps.iter().any(|other| matches!(other.found, Found::Not(_)));
-    step.answered.is_some() || (step.left.is_some() && (is_seen() || may_hide()))
+fn is_relevant(step: &Step, steps: &[Step]) -> bool {
+    let is_seen = || {
+        steps
+            .iter()
+            .any(|other| step.written.is_some_and(|it| other.observed == Observation::Exactly(it)))
+    };
+    let may_hide = || steps.iter().any(|other| matches!(other.observed, Observation::Not(_)));
+    step.completed_at.is_some() || (step.written.is_some() && (is_seen() || may_hide()))
 }
 
 /// Returns the steps that may be linearized next: those invoked before any other pending step
 /// completed.
-fn next(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
+fn next_candidates(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
     let (mut next, mut first_answer) = (Vec::new(), u64::MAX);
     for (at, step) in steps.iter().enumerate() {
         if happened[at / 64] & 1 << (at % 64) != 0 {
             continue;
         }
-        if step.asked > first_answer {
+        if step.invoked_at > first_answer {
             break;
         }
-        first_answer = first_answer.min(step.answered.unwrap_or(u64::MAX));
+        first_answer = first_answer.min(step.completed_at.unwrap_or(u64::MAX));
         next.push(at);
     }
     next

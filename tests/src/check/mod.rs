@@ -27,7 +27,7 @@ use std::fmt;
 use std::path::Path;
 
 /// The maximum number of violations to print. The rest are only counted.
-const SHOWN_MAX: usize = 20;
+const PRINTED_VIOLATIONS_MAX: usize = 20;
 
 /// A violation of a consistency guarantee.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -38,12 +38,12 @@ pub struct Violation {
     /// The affected value, or empty if the violation does not concern a single value.
     pub value: String,
     /// A description of the violation, with the operations involved and their times.
-    pub words: String,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} key {}: {}", self.check, self.key, self.words)
+        write!(f, "{} key {}: {}", self.check, self.key, self.message)
     }
 }
 
@@ -51,18 +51,18 @@ impl fmt::Display for Violation {
 ///
 /// C9 always applies. An LWW keyspace is also checked by C10, and any other by C1. C2 is added for
 /// a strict keyspace, and C4 if its gets also read a majority of the replicas.
-pub fn all(history: &History) -> Vec<Violation> {
-    let mut found = c9::phantoms(history);
+pub fn run_all(history: &History) -> Vec<Violation> {
+    let mut found = c9::find_phantoms(history);
     if history.run.newest_wins {
-        found.extend(c10::newest(history));
+        found.extend(c10::check_last_write_wins(history));
         return found;
     }
-    found.extend(c1::lost_writes(history));
+    found.extend(c1::find_lost_writes(history));
     if history.run.strict {
-        found.extend(c2::regular(history));
+        found.extend(c2::check_regular_register(history));
     }
     if history.run.strict && !history.run.reads_few {
-        found.extend(c4::monotonic(history, c4::Across::Clients));
+        found.extend(c4::check_monotonic_reads(history, c4::ReadScope::AllClients));
     }
     found
 }
@@ -71,8 +71,8 @@ pub fn all(history: &History) -> Vec<Violation> {
 ///
 /// # Panics
 /// With the violations, the seed and the path of the saved history.
-pub fn expect_sound(history: &History, dir: &Path) {
-    let found = all(history);
+pub fn assert_consistent(history: &History, dir: &Path) {
+    let found = run_all(history);
     if found.is_empty() {
         return;
     }
@@ -82,20 +82,23 @@ pub fn expect_sound(history: &History, dir: &Path) {
         Err(error) => format!("not saved: {error:#}"),
     };
     let (seed, keyspace) = (history.run.seed, &history.run.keyspace);
-    panic!("keyspace {keyspace}, seed {seed}; the history is {kept}\n{}", listed(&found));
+    panic!(
+        "keyspace {keyspace}, seed {seed}; the history is {kept}\n{}",
+        format_violations(&found)
+    );
 }
 
 /// Formats the first violations, one per line.
-pub fn listed(found: &[Violation]) -> String {
-    let shown = found.iter().take(SHOWN_MAX).map(|violation| format!("{violation}\n"));
-    let rest = found.len().saturating_sub(SHOWN_MAX);
+pub fn format_violations(found: &[Violation]) -> String {
+    let shown = found.iter().take(PRINTED_VIOLATIONS_MAX).map(|violation| format!("{violation}\n"));
+    let rest = found.len().saturating_sub(PRINTED_VIOLATIONS_MAX);
     let rest = (rest > 0).then(|| format!("and {rest} more\n"));
     shown.chain(rest).collect()
 }
 
 /// Formats the versions that a read returned.
-fn returned(read: &Op) -> String {
-    let versions = read.answer().map(|answer| &answer.versions[..]).unwrap_or_default();
+fn format_versions(read: &Op) -> String {
+    let versions = read.response().map(|answer| &answer.versions[..]).unwrap_or_default();
     let names: Vec<String> = versions.iter().map(ToString::to_string).collect();
     format!("[{}]", names.join(", "))
 }

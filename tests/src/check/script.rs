@@ -6,32 +6,33 @@
 //! its own dot. A trailing `'` denotes the same value under a different dot.
 
 use super::Violation;
-use crate::history::{Action, Answer, Dot, History, Op, Outcome, Run, Version};
+use crate::history::{Action, Dot, History, Op, OpResponse, Outcome, RunInfo, Version};
 
 /// Parses a script into the history of a single key.
-pub(super) fn history(script: &str) -> History {
+pub(super) fn parse_history(script: &str) -> History {
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
-    let ops = lines.enumerate().map(|(id, line)| op(id as u64, line));
-    let run = Run { keyspace: "script".into(), strict: true, ..Run::default() };
+    let ops = lines.enumerate().map(|(id, line)| parse_op(id as u64, line));
+    let run = RunInfo { keyspace: "script".into(), strict: true, ..RunInfo::default() };
     History { run, ops: ops.collect() }
 }
 
 /// Returns the value that each violation concerns.
-pub(super) fn values(found: &[Violation]) -> Vec<String> {
+pub(super) fn violation_values(found: &[Violation]) -> Vec<String> {
     found.iter().map(|violation| violation.value.clone()).collect()
 }
 
-fn op(id: u64, line: &str) -> Op {
+fn parse_op(id: u64, line: &str) -> Op {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (from, to) = words[0].split_once('-').unwrap();
     let (kind, named) = (words[2], &words[3..]);
     let over = named.iter().position(|word| *word == "over");
-    let covers: Vec<Version> = named[over.map_or(0, |at| at + 1)..].iter().map(version).collect();
-    let mut answer = Answer::default();
+    let covers: Vec<Version> =
+        named[over.map_or(0, |at| at + 1)..].iter().map(parse_version).collect();
+    let mut answer = OpResponse::default();
     let context = String::new();
     let action = match kind {
         "put" => {
-            answer.dot = Some(version(&named[0]).dot);
+            answer.dot = Some(parse_version(&named[0]).dot);
             let covers = if over.is_some() { covers } else { Vec::new() };
             Action::Put { value: named[0].into(), covers, context }
         }
@@ -63,7 +64,7 @@ fn op(id: u64, line: &str) -> Op {
     }
 }
 
-fn version(word: &&str) -> Version {
+fn parse_version(word: &&str) -> Version {
     let value = word.trim_end_matches('\'');
     let actor = u64::from(value.bytes().next().unwrap() - b'a' + 1);
     let counter = if *word == value { 1 } else { 2 };

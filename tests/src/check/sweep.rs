@@ -8,13 +8,13 @@
 //! therefore takes about O(n log n) time, plus a scan per read of the puts that are in flight or
 //! got no response.
 
-use super::graph::{Graph, versions};
+use super::graph::{KeyGraph, versions};
 use crate::history::{Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A write that later reads must account for.
 #[derive(Clone, Copy)]
-pub(super) struct Settled<'a> {
+pub(super) struct SettledWrite<'a> {
     pub(super) write: &'a Op,
     pub(super) since_ns: u64,
     /// The operation that settled the write: the write itself, or a read that returned it.
@@ -24,45 +24,45 @@ pub(super) struct Settled<'a> {
 /// A violation found in a read.
 pub(super) enum Finding<'a> {
     /// The read accounts for neither this write nor a successor.
-    Missing(&'a Op, Settled<'a>),
+    Missing(&'a Op, SettledWrite<'a>),
     /// The read returned a version that this write had covered.
-    Replaced(&'a Op, &'a Version, Settled<'a>),
+    Replaced(&'a Op, &'a Version, SettledWrite<'a>),
 }
 
 /// Checks `reads`, which must be in invocation order. A missing or resurrected value is reported
 /// only for the first read that reveals it.
 pub(super) fn sweep<'a>(
-    graph: &Graph<'a>,
-    mut settled: Vec<Settled<'a>>,
+    graph: &KeyGraph<'a>,
+    mut settled: Vec<SettledWrite<'a>>,
     reads: &[&'a Op],
 ) -> Vec<Finding<'a>> {
     settled.sort_by_key(|settled| settled.since_ns);
     let mut settling = settled.into_iter().peekable();
-    let (mut walk, mut found) = (Walk::default(), Vec::new());
+    let (mut walk, mut found) = (SweepState::default(), Vec::new());
     for read in reads {
         while let Some(next) = settling.next_if(|next| next.since_ns < read.invoked_ns) {
             walk.settle(graph, next);
         }
-        walk.look(graph, read, &mut found);
+        walk.check_read(graph, read, &mut found);
     }
     found
 }
 
 #[derive(Default)]
-struct Walk<'a> {
+struct SweepState<'a> {
     /// Settled values that no settled write covers.
-    open: BTreeMap<&'a str, Settled<'a>>,
+    open: BTreeMap<&'a str, SettledWrite<'a>>,
     /// Values that a settled write covers, directly or transitively.
     covered: BTreeSet<&'a str>,
     /// Versions that a settled write covers directly, which must never be returned again.
-    replaced: BTreeMap<&'a Version, Settled<'a>>,
+    replaced: BTreeMap<&'a Version, SettledWrite<'a>>,
 }
 
-impl<'a> Walk<'a> {
-    fn settle(&mut self, graph: &Graph<'a>, settled: Settled<'a>) {
+impl<'a> SweepState<'a> {
+    fn settle(&mut self, graph: &KeyGraph<'a>, settled: SettledWrite<'a>) {
         let Self { open, covered, replaced } = self;
         replaced.extend(settled.write.covers().iter().map(|version| (version, settled)));
-        graph.covered_below(settled.write, covered, |value| {
+        graph.visit_covered(settled.write, covered, |value| {
             open.remove(value);
         });
         if let Some(value) = settled.write.value()
@@ -72,7 +72,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn look(&mut self, graph: &Graph<'a>, read: &'a Op, found: &mut Vec<Finding<'a>>) {
+    fn check_read(&mut self, graph: &KeyGraph<'a>, read: &'a Op, found: &mut Vec<Finding<'a>>) {
         self.open.retain(|value, settled| {
             let there = graph.accounts_for(read, value);
             if !there {

@@ -1,6 +1,6 @@
 //! Sends one request to one node over gRPC or HTTP, and returns the response in a common form.
 
-use crate::http::{Answer, Connection};
+use crate::http::{Connection, HttpResponse};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl Reply {
 }
 
 /// A session's connection to one node.
-pub enum Way {
+pub enum Transport {
     /// gRPC with single-key calls.
     Grpc(Client),
     /// gRPC, with each get and put sent as a batch of one.
@@ -62,7 +62,7 @@ impl Request {
     }
 
     /// Sets the server-side timeout.
-    pub fn give(&mut self, time: Duration) {
+    pub fn set_timeout(&mut self, time: Duration) {
         let timeout_ms = match self {
             Self::Get(get) => &mut get.timeout_ms,
             Self::Put(put) => &mut put.timeout_ms,
@@ -72,26 +72,26 @@ impl Request {
     }
 }
 
-impl Way {
+impl Transport {
     /// Connects to a node over HTTP or gRPC.
     pub async fn open(
         address: &str,
         by_http: bool,
         dial: &Dial,
-        patience: Duration,
+        connect_timeout: Duration,
     ) -> Result<Self, String> {
         if !by_http {
-            let client = Client::connect_by(dial, &[address.to_owned()], patience).await;
+            let client = Client::connect_by(dial, &[address.to_owned()], connect_timeout).await;
             return client.map(Self::Grpc).map_err(|error| error.to_string());
         }
-        match tokio::time::timeout(patience, Connection::open(address)).await {
+        match tokio::time::timeout(connect_timeout, Connection::open(address)).await {
             Ok(connection) => connection.map(Self::Http).map_err(|error| error.to_string()),
-            Err(_) => Err(format!("failed to connect within {} ms", patience.as_millis())),
+            Err(_) => Err(format!("failed to connect within {} ms", connect_timeout.as_millis())),
         }
     }
 
     /// Switches a gRPC connection to batch calls. Other transports are unchanged.
-    pub fn in_batches(self) -> Self {
+    pub fn into_batched(self) -> Self {
         match self {
             Self::Grpc(client) => Self::Batches(client),
             other => other,
@@ -102,14 +102,14 @@ impl Way {
     /// error does not.
     pub async fn send(&mut self, request: &Request) -> Result<Reply, Status> {
         match self {
-            Self::Grpc(client) => by_grpc(client, request).await,
-            Self::Batches(client) => in_a_batch(client, request).await,
-            Self::Http(connection) => by_http(connection, request).await,
+            Self::Grpc(client) => send_grpc(client, request).await,
+            Self::Batches(client) => send_as_batch(client, request).await,
+            Self::Http(connection) => send_http(connection, request).await,
         }
     }
 }
 
-async fn by_grpc(client: &Client, request: &Request) -> Result<Reply, Status> {
+async fn send_grpc(client: &Client, request: &Request) -> Result<Reply, Status> {
     let mut kv = client.kv();
     match request {
         Request::Get(get) => Ok(Reply::Get(kv.get(get.clone()).await?.into_inner())),
@@ -118,7 +118,7 @@ async fn by_grpc(client: &Client, request: &Request) -> Result<Reply, Status> {
     }
 }
 
-async fn in_a_batch(client: &Client, request: &Request) -> Result<Reply, Status> {
+async fn send_as_batch(client: &Client, request: &Request) -> Result<Reply, Status> {
     match request.clone() {
         Request::Get(get) => {
             let GetRequest { keyspace, key, r, timeout_ms, .. } = get;
@@ -141,13 +141,13 @@ async fn in_a_batch(client: &Client, request: &Request) -> Result<Reply, Status>
                 None => Err(Status::unknown("the batch has no outcome")),
             }
         }
-        Request::Delete(_) => by_grpc(client, request).await,
+        Request::Delete(_) => send_grpc(client, request).await,
     }
 }
 
 /// Sends a request over HTTP. The keyspace must be given explicitly, and neither it nor the key may
 /// need escaping.
-async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply, Status> {
+async fn send_http(connection: &mut Connection, request: &Request) -> Result<Reply, Status> {
     let (method, (keyspace, key), timeout_ms) = match request {
         Request::Get(get) => ("GET", (&get.keyspace, &get.key), get.timeout_ms),
         Request::Put(put) => ("PUT", (&put.keyspace, &put.key), put.timeout_ms),
@@ -169,15 +169,15 @@ async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply
     });
     let headers = [("kvd-context", &context[..]), ("kvd-request-id", &id[..])];
     let headers: Vec<_> = headers.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-    let answer = connection.ask((method, &path), &headers, value).await;
-    let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
-    let context = context::from_text(answer.header("kvd-context")).unwrap_or_default();
-    let values = match (request, answer.status) {
-        (Request::Get(_), 404) if answer.json()["code"] == "NOT_FOUND" => Vec::new(),
-        (Request::Get(_), 200) => vec![answer.body],
-        (Request::Get(_), 409) => several(&answer),
+    let response = connection.send((method, &path), &headers, value).await;
+    let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+    let context = context::from_text(response.header("kvd-context")).unwrap_or_default();
+    let values = match (request, response.status) {
+        (Request::Get(_), 404) if response.json()["code"] == "NOT_FOUND" => Vec::new(),
+        (Request::Get(_), 200) => vec![response.body],
+        (Request::Get(_), 409) => decode_siblings(&response),
         (_, 204) => return Ok(Reply::Write(WriteReply { context, ..Default::default() })),
-        _ => return Err(refused(&answer)),
+        _ => return Err(error_status(&response)),
     };
     let siblings =
         values.into_iter().map(|value| Sibling { value: value.into(), ..Default::default() });
@@ -185,16 +185,16 @@ async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply
 }
 
 /// Decodes the values in a response that has siblings.
-fn several(answer: &Answer) -> Vec<Vec<u8>> {
-    let found = answer.json();
+fn decode_siblings(response: &HttpResponse) -> Vec<Vec<u8>> {
+    let found = response.json();
     let values = found["values"].as_array().into_iter().flatten();
     let decode = |value: &Value| STANDARD.decode(value["value_b64"].as_str()?).ok();
     values.filter_map(decode).collect()
 }
 
-fn refused(answer: &Answer) -> Status {
-    let said = answer.json();
-    let text = |name: &str| said[name].as_str().unwrap_or_default().to_owned();
+fn error_status(response: &HttpResponse) -> Status {
+    let error_body = response.json();
+    let text = |name: &str| error_body[name].as_str().unwrap_or_default().to_owned();
     let outcome = match &text("outcome")[..] {
         "not_applied" => Outcome::NotApplied,
         "unknown" => Outcome::Unknown,
@@ -202,6 +202,6 @@ fn refused(answer: &Answer) -> Status {
     };
     let code = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", text("code")));
     let (code, outcome) = (code.unwrap_or_default().into(), outcome.into());
-    let (what, why) = (format!("{} {}", answer.status, text("what")), text("why"));
+    let (what, why) = (format!("{} {}", response.status, text("what")), text("why"));
     status(&ErrorDetail { code, what, why, outcome, ..Default::default() })
 }

@@ -10,39 +10,39 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, Node, memory_kib, ok, own_address, text};
-use tests::rng::seed_of_run;
-use tests::siege::{ATTACKS, Siege, ask_for_all, talks};
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, Node, assign_own_address, memory_kib, run_ok, text};
+use tests::rng::test_seed;
+use tests::siege::{ATTACKS, Siege, record_traffic, replay_requests};
 
 fn open_files(node: &Node) -> usize {
     fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap().count()
 }
 
 #[test(long, needs(PROCFS))]
-fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
+fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
     let cluster = Cluster::start(3);
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
     }
-    let (recorded, large) = talks(&cluster);
+    let (recorded, large) = record_traffic(&cluster);
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
-    let all = Options::default();
-    let options = Options { per_second: Some(200), by_http: all.sessions / 2, ..all };
+    let all = LoadOptions::default();
+    let options = LoadOptions { per_second: Some(200), http_sessions: all.sessions / 2, ..all };
     let before = {
         let load = Load::start(&cluster.nodes, options.clone());
-        eventually("the load to make progress", || (load.begun() > 1000).then_some(()));
-        Summary::of(&load.stop())
+        eventually("the load to make progress", || (load.invoked_count() > 1000).then_some(()));
+        Summary::from_history(&load.stop())
     };
     let files_before: Vec<usize> = cluster.nodes.iter().map(open_files).collect();
 
     let load = Load::start(&cluster.nodes, options);
-    let siege = Siege::begin(&ATTACKS, addresses, recorded, large, seed_of_run());
+    let siege = Siege::start(&ATTACKS, addresses, recorded, large, test_seed());
     // Long enough for the slow clients to hold a connection for their full time.
     let (began, duration) = (Instant::now(), Duration::from_secs(tests::size(13, 60)));
     let mut memory = vec![0; 3];
     while began.elapsed() < duration
-        || (siege.connections() <= 500 && began.elapsed() < tests::PATIENCE)
+        || (siege.connections() <= 500 && began.elapsed() < tests::WAIT_TIMEOUT)
     {
         for (most, node) in memory.iter_mut().zip(&cluster.nodes) {
             *most = memory_kib(node.pid()).0.max(*most);
@@ -51,14 +51,14 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     }
     let connections = siege.connections();
     drop(siege);
-    let during = Summary::of(&load.stop());
+    let during = Summary::from_history(&load.stop());
     // The figures are only printed, because latency on a shared machine is not a reliable test.
     println!("{connections} attacker connections; peak memory {memory:?} KiB");
     println!("before:\n{before}\nunder siege:\n{during}");
 
     assert!(connections > 500, "too few attacker connections: {connections}");
     for kind in ["get", "put", "delete"] {
-        let counts = during.of_kind(kind);
+        let counts = during.stats_for(kind);
         assert!(counts.ok > 20, "too few successful operations\n{during}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{during}");
     }
@@ -71,22 +71,22 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
         assert!(memory[position] < 700 * 1024, "{memory:?} KiB");
         cluster.wait_until_up(position, &["n1", "n2", "n3"]);
     }
-    let status = text(&ok(cluster.kvctl(&["status"])));
+    let status = text(&run_ok(cluster.kvctl(&["status"])));
     assert!(status.contains("agreed by 3 of 3"), "{status}");
 }
 
 /// How much higher the nice value of client threads is than that of peer threads.
-const NICER_BY: i32 = 5;
+const CLIENT_NICE_INCREMENT: i32 = 5;
 
 /// Splits a process or thread `stat` line into the part up to the name and the fields after it.
-fn after_name(stat: &str) -> (&str, Vec<&str>) {
+fn split_stat(stat: &str) -> (&str, Vec<&str>) {
     let (name, rest) = stat.rsplit_once(')').unwrap();
     (name, rest.split_whitespace().collect())
 }
 
 /// Returns this process's nice value, which the nodes inherit.
 fn own_niceness() -> i32 {
-    after_name(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
+    split_stat(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
 }
 
 /// Returns the nice value and the CPU time, in ticks, of each of a node's client threads.
@@ -94,7 +94,7 @@ fn client_threads(node: &Node) -> Vec<(i32, u64)> {
     let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let stat = |task: std::io::Result<fs::DirEntry>| {
         let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?; // the thread may have exited
-        let (name, fields) = after_name(&stat);
+        let (name, fields) = split_stat(&stat);
         let number = |at: usize| fields[at].parse::<i64>().unwrap();
         let used = (number(11) + number(12)) as u64;
         name.ends_with("(kvd-clients").then_some((number(16) as i32, used))
@@ -103,18 +103,18 @@ fn client_threads(node: &Node) -> Vec<(i32, u64)> {
 }
 
 #[test(needs(PROCFS))]
-fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
-    let secured = Cluster::secured_with(2, |_| {});
+fn client_threads_have_lower_priority_than_peer_threads() {
+    let secured = Cluster::start_tls_with(2, |_| {});
     // Without TLS, peers are recognized by their addresses.
-    let clear = Cluster::start_with(2, own_address);
+    let clear = Cluster::start_with(2, assign_own_address);
     for cluster in [secured, clear] {
         let used = |node: &Node| client_threads(node).iter().map(|(_, used)| used).sum::<u64>();
-        let (asked, other) = (&cluster.nodes[0], &cluster.nodes[1]);
-        let threads = client_threads(asked);
-        let nicer = NICER_BY + own_niceness();
+        let (coordinator, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+        let threads = client_threads(coordinator);
+        let nicer = CLIENT_NICE_INCREMENT + own_niceness();
         assert!(!threads.is_empty() && threads.iter().all(|it| it.0 == nicer), "{threads:?}");
         let client = cluster.client(0);
-        let before = (used(asked), used(other));
+        let before = (used(coordinator), used(other));
         eventually("requests to consume CPU time on the client threads", || {
             let get = |number: u32| {
                 let key = format!("k{number}").into_bytes().into();
@@ -123,7 +123,7 @@ fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
             };
             let gets = cluster.block_on(futures_util::future::join_all((0..100).map(get)));
             assert!(gets.iter().all(Result::is_ok), "{gets:?}");
-            (used(asked) >= before.0 + 100).then_some(())
+            (used(coordinator) >= before.0 + 100).then_some(())
         });
         // The other node served replica reads for half of the keys, but had no clients.
         let others = used(other).saturating_sub(before.1); // a thread may have exited
@@ -132,15 +132,15 @@ fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
 }
 
 #[test(needs(PROCFS))]
-fn members_that_are_known_by_names_are_told_by_the_addresses_these_lead_to() {
+fn members_with_hostnames_are_recognized_by_resolved_address() {
     let named = |address: &str| address.replace("127.0.0.1:", "localhost:");
     let mut cluster = Cluster::blank_with(2, |node| {
         node.env.push(("KVD_ADVERTISE", named(&node.address)));
     });
     cluster.nodes.iter_mut().for_each(|node| node.address = named(&node.address));
     let cluster = cluster.init();
-    let asked = &cluster.nodes[0];
-    let used = || client_threads(asked).iter().map(|(_, used)| used).sum::<u64>();
+    let coordinator = &cluster.nodes[0];
+    let used = || client_threads(coordinator).iter().map(|(_, used)| used).sum::<u64>();
     // Clients connect from the same address, so they are treated as peers.
     eventually("requests to be served by peer threads", || {
         let (client, before) = (cluster.client(0), used());
@@ -158,36 +158,36 @@ fn members_that_are_known_by_names_are_told_by_the_addresses_these_lead_to() {
 }
 
 /// Connects, sends bytes, and returns everything received until the node closes the connection.
-fn until_closed(address: &str, says: &[u8]) -> Vec<u8> {
+fn send_and_read_until_closed(address: &str, message: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
-    stream.write_all(says).unwrap();
-    let mut heard = Vec::new();
-    stream.read_to_end(&mut heard).unwrap();
-    heard
+    stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
+    stream.write_all(message).unwrap();
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received).unwrap();
+    received
 }
 
 #[test]
-fn who_says_nothing_in_time_is_not_waited_for() {
+fn incomplete_handshake_times_out() {
     let clear = Cluster::start(1);
-    until_closed(&clear.nodes[0].address, b"PRI * HTTP/2");
-    let secured = Cluster::secured_with(1, |_| {});
+    send_and_read_until_closed(&clear.nodes[0].address, b"PRI * HTTP/2");
+    let secured = Cluster::start_tls_with(1, |_| {});
     let node = &secured.nodes[0];
-    until_closed(&node.address, b"\x16\x03\x01");
+    send_and_read_until_closed(&node.address, b"\x16\x03\x01");
     eventually("the timeout to be logged", || {
         node.log().contains("TLS handshake timed out after 5 s").then_some(())
     });
     // A plaintext HTTP/1.1 client gets an error in its own protocol.
-    let heard = until_closed(&node.address, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n");
-    let heard = text(&heard);
-    assert!(heard.starts_with("HTTP/1.1 400") && heard.contains("speaks TLS"), "{heard}");
+    let received = send_and_read_until_closed(&node.address, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n");
+    let received = text(&received);
+    assert!(received.starts_with("HTTP/1.1 400") && received.contains("speaks TLS"), "{received}");
 }
 
 #[test]
-fn a_large_request_is_refused_in_words_and_its_connection_goes_on() {
+fn rejected_large_request_does_not_break_the_connection() {
     let cluster = Cluster::start(3);
     let client = cluster.client(0);
-    ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
     let value = bytes::Bytes::from(vec![3; 1024 * 1024]);
     let put = |number: u32| {
         let (mut kv, value) = (client.kv(), value.clone());
@@ -204,13 +204,13 @@ fn a_large_request_is_refused_in_words_and_its_connection_goes_on() {
 }
 
 #[test(long, needs(PROCFS))]
-fn who_does_not_take_what_it_asked_for_is_cut_off() {
+fn slow_reader_is_disconnected() {
     let cluster = Cluster::start(1);
-    let (_, large) = talks(&cluster);
+    let (_, large) = record_traffic(&cluster);
     let node = &cluster.nodes[0];
     let files = open_files(node);
     let mut stream = TcpStream::connect(&node.address).unwrap();
-    ask_for_all(&mut stream, &large).unwrap();
+    replay_requests(&mut stream, &large).unwrap();
     eventually("the slow reader to be logged", || {
         node.log().contains("the client is transferring data too slowly").then_some(())
     });
@@ -219,8 +219,8 @@ fn who_does_not_take_what_it_asked_for_is_cut_off() {
 }
 
 #[test]
-fn who_begins_handshakes_and_ends_none_keeps_nobody_else_out() {
-    let cluster = Cluster::secured_with(1, |_| {});
+fn stalled_handshakes_do_not_lock_out_other_clients() {
+    let cluster = Cluster::start_tls_with(1, |_| {});
     let node = &cluster.nodes[0];
     let silent = |_| TcpStream::connect(&node.address).unwrap();
     let silent: Vec<TcpStream> = (0..40).map(silent).collect();
@@ -237,27 +237,27 @@ fn who_begins_handshakes_and_ends_none_keeps_nobody_else_out() {
 }
 
 #[test]
-fn who_comes_in_a_crowd_in_the_clear_is_served() {
+fn burst_of_plaintext_connections_is_served() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     node.signal(Signal::STOP); // so that all connections are pending when it resumes
     let come = |_| {
         let mut stream = TcpStream::connect(&node.address).unwrap();
-        stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
         stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
         stream
     };
     let crowd: Vec<TcpStream> = (0..120).map(come).collect();
     node.signal(Signal::CONT);
     for mut stream in crowd {
-        let mut heard = Vec::new();
-        let ended = stream.read_to_end(&mut heard);
-        assert!(text(&heard).starts_with("HTTP/1.1 200"), "{ended:?} {}", text(&heard));
+        let mut received = Vec::new();
+        let ended = stream.read_to_end(&mut received);
+        assert!(text(&received).starts_with("HTTP/1.1 200"), "{ended:?} {}", text(&received));
     }
 }
 
 #[test]
-fn so_many_watch_a_node_and_then_no_more() {
+fn watch_streams_are_limited() {
     let cluster = Cluster::start(1);
     // One connection allows at most 128 streams.
     let clients = [0, 0, 0].map(|node| cluster.client(node));
@@ -283,54 +283,57 @@ fn so_many_watch_a_node_and_then_no_more() {
 }
 
 #[test]
-fn one_address_has_so_many_connections_and_then_no_more() {
-    let cluster = Cluster::secured_with(1, |node| {
+fn connections_per_address_are_limited() {
+    let cluster = Cluster::start_tls_with(1, |node| {
         node.env.push(("KVD_CONNECTIONS_PER_ADDRESS_MAX", "8".into()));
     });
     let (dial, address) = (cluster.dial(), [cluster.nodes[0].address.clone()]);
     let connect = || cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(5)));
     // The connection of the kvctl that formed the cluster may not be closed yet.
-    let mut held: Vec<Client> = (0..8).map(|_| eventually("a free connection slot", || connect().ok())).collect();
+    let mut held: Vec<Client> =
+        (0..8).map(|_| eventually("a free connection slot", || connect().ok())).collect();
     assert!(connect().is_err());
-    let says = "the limit of 8 connections per address has been reached";
-    eventually("the rejection to be logged", || cluster.nodes[0].log().contains(says).then_some(()));
+    let message = "the limit of 8 connections per address has been reached";
+    eventually("the rejection to be logged", || {
+        cluster.nodes[0].log().contains(message).then_some(())
+    });
     // Closing a connection frees its slot.
     held.pop();
     held.push(eventually("a free connection slot", || connect().ok()));
 }
 
 #[test]
-fn who_connects_again_and_again_waits_and_is_served() {
+fn rapid_reconnects_are_throttled_but_served() {
     const BURST: u32 = 8;
     const PER_SECOND: u32 = 20;
-    const TIMES: u32 = 60;
+    const CONNECT_COUNT: u32 = 60;
     let cluster = Cluster::start_with(1, |node| {
-        own_address(node); // member addresses are exempt from the rate limit
+        assign_own_address(node); // member addresses are exempt from the rate limit
         node.env.push(("KVD_CONNECTIONS_PER_ADDRESS_MAX", BURST.to_string()));
         node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", PER_SECOND.to_string()));
     });
     let node = &cluster.nodes[0];
     let begun = Instant::now();
-    for _ in 0..TIMES {
+    for _ in 0..CONNECT_COUNT {
         let mut stream = TcpStream::connect(&node.address).unwrap();
-        stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
         stream.read_exact(&mut [0; 9]).expect("failed to read the SETTINGS frame");
     }
-    let at_least = Duration::from_secs(1) * (TIMES - BURST - 1) / PER_SECOND;
+    let at_least = Duration::from_secs(1) * (CONNECT_COUNT - BURST - 1) / PER_SECOND;
     assert!(begun.elapsed() >= at_least, "{:?}", begun.elapsed());
-    let says = format!("delayed: more than {PER_SECOND} new connections per second");
-    assert!(node.log().contains(&says), "{}", node.log());
+    let message = format!("delayed: more than {PER_SECOND} new connections per second");
+    assert!(node.log().contains(&message), "{}", node.log());
     // The number of waiting connections is also limited.
     let connect = |_| TcpStream::connect(&node.address).unwrap();
     let at_once: Vec<TcpStream> = (0..3 * BURST + 64).map(connect).collect();
-    let says = format!("rejected: more than {PER_SECOND} new connections per second");
-    eventually("the rejection to be logged", || node.log().contains(&says).then_some(()));
+    let message = format!("rejected: more than {PER_SECOND} new connections per second");
+    eventually("the rejection to be logged", || node.log().contains(&message).then_some(()));
     drop(at_once);
 }
 
 #[test(needs(PROCFS))]
-fn what_clients_send_takes_no_more_memory_than_there_is_for_it() {
+fn client_requests_stay_within_the_memory_budget() {
     let mut cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let client = cluster.client(0);
     let value = bytes::Bytes::from(vec![3; 8 * 1024 * 1024]);

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{SystemTime, UNIX_EPOCH};
-use tests::process::{Cluster, binary, ok, run, text};
-use tests::topology::{exits, json};
+use tests::process::{Cluster, binary, run, run_ok, text};
+use tests::topology::{assert_exit_code, json};
 
 /// Generates input rows for `kvctl load`.
 fn rows(range: std::ops::Range<u32>, value: &str) -> String {
@@ -15,20 +15,20 @@ fn rows(range: std::ops::Range<u32>, value: &str) -> String {
 }
 
 /// Returns a keyspace's contents, sorted so that they can be compared across clusters.
-fn held(cluster: &Cluster, keyspace: &str) -> Vec<String> {
-    let dump = text(&ok(cluster.kvctl(&["dump", "--hash", "-k", keyspace])));
+fn sorted_dump(cluster: &Cluster, keyspace: &str) -> Vec<String> {
+    let dump = text(&run_ok(cluster.kvctl(&["dump", "--hash", "-k", keyspace])));
     let mut lines: Vec<String> = dump.lines().map(str::to_owned).collect();
     lines.sort();
     lines
 }
 
-fn backup(cluster: &Cluster, dir: &Path, more: &[&str]) -> PathBuf {
+fn create_backup(cluster: &Cluster, dir: &Path, more: &[&str]) -> PathBuf {
     let create = ["backup", "create", dir.to_str().unwrap(), "-o", "name"];
-    let id = text(&ok(cluster.kvctl(&[&create[..], more].concat())));
+    let id = text(&run_ok(cluster.kvctl(&[&create[..], more].concat())));
     dir.join(id.trim())
 }
 
-fn files(backup: &Path) -> Vec<PathBuf> {
+fn data_files(backup: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
         fs::read_dir(backup).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|it| it == "zst"));
@@ -52,9 +52,9 @@ fn kvctl(cluster: &Cluster, line: &str) -> Output {
 
 /// Runs a kvctl command, asserts that it succeeds, and returns its standard output.
 #[track_caller]
-fn succeeds(cluster: &Cluster, line: &str) -> String {
+fn kvctl_ok(cluster: &Cluster, line: &str) -> String {
     let output = kvctl(cluster, line);
-    exits(&output, 0);
+    assert_exit_code(&output, 0);
     text(&output.stdout)
 }
 
@@ -69,7 +69,7 @@ fn assert_contains(output: &[u8], expected: &str) {
 }
 
 /// Returns the sorted values of a key with their expiry times, where 0 means no expiry.
-fn stored(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<(String, u64)> {
+fn stored_values(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<(String, u64)> {
     let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
     let get = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
     let client = cluster.client(0);
@@ -87,7 +87,7 @@ fn assert_stored(
     key: &str,
     expected: &[(impl AsRef<str>, u64)],
 ) {
-    let found = stored(cluster, keyspace, key);
+    let found = stored_values(cluster, keyspace, key);
     let expected: Vec<_> = expected.iter().map(|(value, at_ms)| (value.as_ref(), *at_ms)).collect();
     let same = |(found, expected): (&(String, u64), &(&str, u64))| {
         found.0 == expected.0 && found.1.abs_diff(expected.1) < DRIFT_MS
@@ -99,140 +99,148 @@ fn assert_stored(
 }
 
 #[test]
-fn what_a_cluster_held_is_held_by_a_smaller_one_after_a_restore() {
+fn backup_restores_into_a_smaller_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().to_str().unwrap();
     let (before, keyspaces) = {
         let cluster = Cluster::start(3);
-        ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--w", "3"]));
-        ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..500, "value").as_bytes()));
-        ok(cluster.kvctl(&["put", "bytes"]).stdin(b"\x00\xff\n"));
-        ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
+        run_ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--w", "3"]));
+        run_ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..500, "value").as_bytes()));
+        run_ok(cluster.kvctl(&["put", "bytes"]).stdin(b"\x00\xff\n"));
+        run_ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
         for value in ["one", "other"] {
-            ok(cluster.kvctl(&["put", "conflict", value, "--blind"]));
+            run_ok(cluster.kvctl(&["put", "conflict", value, "--blind"]));
         }
         // The counter has a shard on each node, but is dumped as one value.
         for via in 0..3 {
-            ok(cluster.kvctl_via(via, &["incr", "visits", "--by", "5"]));
+            run_ok(cluster.kvctl_via(via, &["incr", "visits", "--by", "5"]));
         }
-        ok(cluster.kvctl(&["put", "-k", "events", "ann/2026", "came"]));
-        let made = backup(&cluster, dir.path(), &[]);
-        assert!(!files(&made).is_empty());
+        run_ok(cluster.kvctl(&["put", "-k", "events", "ann/2026", "came"]));
+        let made = create_backup(&cluster, dir.path(), &[]);
+        assert!(!data_files(&made).is_empty());
         let keyspaces = ["default", "events"];
-        (keyspaces.map(|keyspace| held(&cluster, keyspace)), keyspaces)
+        (keyspaces.map(|keyspace| sorted_dump(&cluster, keyspace)), keyspaces)
     };
     assert_eq!(before[0].len(), 500 + 2 + 2 + 1);
 
     let cluster = Cluster::start(1);
-    exits(&run(cluster.kvctl(&["backup", "restore", at, "--no-input"])), 9);
-    assert!(held(&cluster, "default").is_empty(), "restore must not write without confirmation");
+    assert_exit_code(&run(cluster.kvctl(&["backup", "restore", at, "--no-input"])), 9);
+    assert!(
+        sorted_dump(&cluster, "default").is_empty(),
+        "restore must not write without confirmation"
+    );
     for _ in 0..2 {
-        ok(cluster.kvctl(&["backup", "restore", at, "--yes"]));
-        assert_eq!(keyspaces.map(|keyspace| held(&cluster, keyspace)), before);
+        run_ok(cluster.kvctl(&["backup", "restore", at, "--yes"]));
+        assert_eq!(keyspaces.map(|keyspace| sorted_dump(&cluster, keyspace)), before);
     }
-    assert_eq!(text(&ok(cluster.kvctl(&["incr", "visits"]))).trim(), "16");
-    let brief = json(&ok(cluster.kvctl(&["get", "brief", "-o", "json"])));
+    assert_eq!(text(&run_ok(cluster.kvctl(&["incr", "visits"]))).trim(), "16");
+    let brief = json(&run_ok(cluster.kvctl(&["get", "brief", "-o", "json"])));
     assert!(brief.to_string().contains("expires"), "{brief}");
-    let events = json(&ok(cluster.kvctl(&["keyspaces", "show", "events", "-o", "json"])));
+    let events = json(&run_ok(cluster.kvctl(&["keyspaces", "show", "events", "-o", "json"])));
     assert_eq!((&events["data"]["n"], &events["data"]["group_by"]), (&1.into(), &"/".into()));
 }
 
 #[test]
-fn the_next_backup_has_what_changed_and_stands_alone() {
+fn incremental_backup_reads_only_changes_and_is_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().to_str().unwrap();
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..2000, "old").as_bytes()));
-    let first = backup(&cluster, dir.path(), &[]);
-    let then = held(&cluster, "default");
-    ok(cluster.kvctl(&["delete", "k7"]));
-    ok(cluster.kvctl(&["load", "-"]).stdin(rows(1998..2003, "new").as_bytes()));
-    let now = held(&cluster, "default");
+    run_ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..2000, "old").as_bytes()));
+    let first = create_backup(&cluster, dir.path(), &[]);
+    let then = sorted_dump(&cluster, "default");
+    run_ok(cluster.kvctl(&["delete", "k7"]));
+    run_ok(cluster.kvctl(&["load", "-"]).stdin(rows(1998..2003, "new").as_bytes()));
+    let now = sorted_dump(&cluster, "default");
     let create = run(cluster.kvctl(&["backup", "create", at]));
-    exits(&create, 0);
+    assert_exit_code(&create, 0);
     // Five values of 8 bytes.
-    assert!(text(&create.stderr).contains("(40 B read from the cluster)"), "{}", text(&create.stderr));
-    let list = json(&ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
+    assert!(
+        text(&create.stderr).contains("(40 B read from the cluster)"),
+        "{}",
+        text(&create.stderr)
+    );
+    let list = json(&run_ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
     let ids = list["data"].as_array().unwrap();
     assert_eq!((ids.len(), &ids[1]["keyspaces"][0]["keys"]), (2, &"2002".into()));
     let second = dir.path().join(ids[1]["backup"].as_str().unwrap());
-    let shared = files(&second).iter().filter(|it| it.metadata().unwrap().nlink() == 2).count();
-    assert_eq!(shared, files(&first).len(), "unchanged files are shared by hard link");
+    let shared =
+        data_files(&second).iter().filter(|it| it.metadata().unwrap().nlink() == 2).count();
+    assert_eq!(shared, data_files(&first).len(), "unchanged files are shared by hard link");
 
     let into = |backup: &Path, name: &str| {
         let restore = ["backup", "restore", backup.to_str().unwrap(), "-k", "default", "--yes"];
-        ok(cluster.kvctl(&[&restore[..], &["--into", name]].concat()));
-        held(&cluster, name)
+        run_ok(cluster.kvctl(&[&restore[..], &["--into", name]].concat()));
+        sorted_dump(&cluster, name)
     };
     assert_eq!(into(&first, "then"), then);
     fs::remove_dir_all(&first).unwrap();
     assert_eq!(into(&second, "now"), now);
     // An in-place restore brings back deleted values and keeps values written since the backup.
-    ok(cluster.kvctl(&["delete", "k1", "k2002"]));
-    ok(cluster.kvctl(&["put", "later", "v"]));
-    ok(cluster.kvctl(&["backup", "restore", at, "-k", "default", "--yes"]));
-    assert_eq!(held(&cluster, "default").len(), now.len() + 1);
+    run_ok(cluster.kvctl(&["delete", "k1", "k2002"]));
+    run_ok(cluster.kvctl(&["put", "later", "v"]));
+    run_ok(cluster.kvctl(&["backup", "restore", at, "-k", "default", "--yes"]));
+    assert_eq!(sorted_dump(&cluster, "default").len(), now.len() + 1);
 }
 
 #[test]
-fn a_damaged_backup_is_told_of_and_changes_nothing() {
+fn corrupt_backup_is_reported_and_not_restored() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().to_str().unwrap();
     let cluster = Cluster::start(1);
-    exits(&run(cluster.kvctl(&["backup", "verify", at])), 3);
-    ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..50, "value").as_bytes()));
-    let made = backup(&cluster, dir.path(), &["-k", "default"]);
-    ok(cluster.kvctl(&["backup", "verify", at]));
-    let file = files(&made).pop().unwrap();
+    assert_exit_code(&run(cluster.kvctl(&["backup", "verify", at])), 3);
+    run_ok(cluster.kvctl(&["load", "-"]).stdin(rows(0..50, "value").as_bytes()));
+    let made = create_backup(&cluster, dir.path(), &["-k", "default"]);
+    run_ok(cluster.kvctl(&["backup", "verify", at]));
+    let file = data_files(&made).pop().unwrap();
     let mut bytes = fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&file, bytes).unwrap();
-    ok(cluster.kvctl(&["put", "k1", "newer"]));
+    run_ok(cluster.kvctl(&["put", "k1", "newer"]));
     let verify = run(cluster.kvctl(&["backup", "verify", at]));
-    exits(&verify, 11);
+    assert_exit_code(&verify, 11);
     assert!(text(&verify.stdout).contains(file.file_name().unwrap().to_str().unwrap()));
-    exits(&run(cluster.kvctl(&["backup", "restore", at, "--yes"])), 11);
-    assert_eq!(text(&ok(cluster.kvctl(&["get", "k1"]))), "newer");
+    assert_exit_code(&run(cluster.kvctl(&["backup", "restore", at, "--yes"])), 11);
+    assert_eq!(text(&run_ok(cluster.kvctl(&["get", "k1"]))), "newer");
     // The corrupt backup is not used as the base of the next one.
-    let next = backup(&cluster, dir.path(), &[]);
-    ok(cluster.kvctl(&["backup", "verify", next.to_str().unwrap()]));
+    let next = create_backup(&cluster, dir.path(), &[]);
+    run_ok(cluster.kvctl(&["backup", "verify", next.to_str().unwrap()]));
 }
 
 #[test]
-fn a_backup_that_may_lack_something_says_so() {
+fn incomplete_backup_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().to_str().unwrap();
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "all", "--r", "3", "--mode", "strict"]));
-    ok(cluster.kvctl(&["put", "-k", "all", "k", "v"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--r", "3", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["put", "-k", "all", "k", "v"]));
     cluster.nodes[2].kill();
     let create = run(cluster.kvctl(&["backup", "create", at, "--timeout", "1s"]));
-    exits(&create, 12);
+    assert_exit_code(&create, 12);
     assert!(text(&create.stderr).contains("unavailable nodes: n3"), "{}", text(&create.stderr));
-    let list = json(&ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
+    let list = json(&run_ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
     let made = &list["data"][0];
     assert_eq!((&made["complete"], &made["missing"][0]), (&false.into(), &"n3".into()));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
 
-    ok(cluster.kvctl(&["put", "-k", "all", "k", "newer"]));
+    run_ok(cluster.kvctl(&["put", "-k", "all", "k", "newer"]));
     let verify = kvctl(&cluster, &format!("backup verify {at} -o json"));
-    exits(&verify, 11);
+    assert_exit_code(&verify, 11);
     assert_eq!(json(&verify.stdout)["data"]["complete"], false);
     for selection in ["", " -k all"] {
         let restore = kvctl(&cluster, &format!("backup restore {at} --yes{selection}"));
-        exits(&restore, 8);
+        assert_exit_code(&restore, 8);
         assert_contains(&restore.stderr, "--force=incomplete");
     }
     // Two replicas were enough to read all of this keyspace.
-    succeeds(&cluster, &format!("backup restore {at} --yes -k default"));
+    kvctl_ok(&cluster, &format!("backup restore {at} --yes -k default"));
     assert_stored(&cluster, "all", "k", &[("newer", 0)]);
-    succeeds(&cluster, &format!("backup verify {at} --force=incomplete"));
-    succeeds(&cluster, &format!("backup restore {at} --yes --force=incomplete"));
+    kvctl_ok(&cluster, &format!("backup verify {at} --force=incomplete"));
+    kvctl_ok(&cluster, &format!("backup restore {at} --yes --force=incomplete"));
     assert_stored(&cluster, "all", "k", &[("v", 0)]);
 
-    ok(cluster.kvctl(&["backup", "create", at]));
-    succeeds(&cluster, &format!("backup verify {at}"));
+    run_ok(cluster.kvctl(&["backup", "create", at]));
+    kvctl_ok(&cluster, &format!("backup verify {at}"));
 }
 
 #[test]
@@ -240,42 +248,42 @@ fn restore_and_load_preserve_the_expiry_of_each_value() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let at = dir.path().display();
     for keyspace in ["source", "loaded"] {
-        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl 1h"));
+        kvctl_ok(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl 1h"));
     }
     for put in ["permanent v --ttl 0", "default v", "mixed a --ttl 0", "mixed b --ttl 2h"] {
-        succeeds(&cluster, &format!("-k source put {put} --blind"));
+        kvctl_ok(&cluster, &format!("-k source put {put} --blind"));
     }
     let keys = ["permanent", "default", "mixed"];
-    let before = keys.map(|key| stored(&cluster, "source", key));
+    let before = keys.map(|key| stored_values(&cluster, "source", key));
     let assert_preserved = |keyspace: &str| {
         for (key, values) in keys.iter().zip(&before) {
             assert_stored(&cluster, keyspace, key, values);
         }
     };
-    let dump = succeeds(&cluster, "-k source dump");
-    exits(&load(&cluster, "-k loaded", &dump), 0);
+    let dump = kvctl_ok(&cluster, "-k source dump");
+    assert_exit_code(&load(&cluster, "-k loaded", &dump), 0);
     assert_preserved("loaded");
-    backup(&cluster, dir.path(), &["-k", "source"]);
-    succeeds(&cluster, &format!("backup restore {at} -k source --into restored --yes"));
+    create_backup(&cluster, dir.path(), &["-k", "source"]);
+    kvctl_ok(&cluster, &format!("backup restore {at} -k source --into restored --yes"));
     assert_preserved("restored");
 
     // Only the expiry differs from the backup.
-    succeeds(&cluster, "-k source touch permanent --ttl 5m");
-    succeeds(&cluster, "-k source touch default --ttl 0");
-    succeeds(&cluster, &format!("backup restore {at} --yes"));
+    kvctl_ok(&cluster, "-k source touch permanent --ttl 5m");
+    kvctl_ok(&cluster, "-k source touch default --ttl 0");
+    kvctl_ok(&cluster, &format!("backup restore {at} --yes"));
     assert_preserved("source");
 }
 
 #[test]
-fn an_expired_sibling_is_not_revived_by_a_live_one() {
+fn load_skips_an_expired_sibling_of_a_live_value() {
     let cluster = Cluster::start(1);
     let rows = r#"{"key":"k","value":"expired","context":"kvc1.AA","expires_at_ms":1000}
                   {"key":"k","value":"live","context":"kvc1.AA"}
                   {"key":"gone","value":"expired","expires_at_ms":1000}"#;
     let loaded = load(&cluster, "-k default", rows);
-    exits(&loaded, 0);
+    assert_exit_code(&loaded, 0);
     assert_stored(&cluster, "default", "k", &[("live", 0)]);
-    assert_eq!(stored(&cluster, "default", "gone"), []);
+    assert_eq!(stored_values(&cluster, "default", "gone"), []);
     assert_contains(&loaded.stderr, "1 skipped (1 expired)");
 }
 
@@ -283,43 +291,43 @@ fn an_expired_sibling_is_not_revived_by_a_live_one() {
 fn a_value_beyond_the_maximum_ttl_is_rejected_or_capped_on_request() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     for put in ["permanent v", "long v --ttl 9h", "short v --ttl 10m"] {
-        succeeds(&cluster, &format!("put {put}"));
+        kvctl_ok(&cluster, &format!("put {put}"));
     }
-    let dump = succeeds(&cluster, "dump");
-    backup(&cluster, dir.path(), &[]);
+    let dump = kvctl_ok(&cluster, "dump");
+    create_backup(&cluster, dir.path(), &[]);
     let restore =
         format!("backup restore {} -k default --into restored --yes", dir.path().display());
     for keyspace in ["loaded", "restored"] {
-        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl-max 1h"));
+        kvctl_ok(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl-max 1h"));
         let copy = |flag: &str| match keyspace {
             "loaded" => load(&cluster, &format!("-k loaded{flag}"), &dump),
             _ => kvctl(&cluster, &format!("{restore}{flag}")),
         };
         let rejected = copy("");
-        exits(&rejected, 12);
+        assert_exit_code(&rejected, 12);
         assert_contains(&rejected.stdout, "the value never expires, and the maximum TTL is 1h");
-        assert_eq!(held(&cluster, keyspace).len(), 1);
+        assert_eq!(sorted_dump(&cluster, keyspace).len(), 1);
         let capped = copy(" --cap-ttl");
-        exits(&capped, 0);
+        assert_exit_code(&capped, 0);
         assert_contains(&capped.stderr, "2 capped to the maximum TTL");
         for key in ["permanent", "long"] {
             assert_stored(&cluster, keyspace, key, &[("v", now_ms() + HOUR_MS)]);
         }
-        assert_stored(&cluster, keyspace, "short", &stored(&cluster, "default", "short"));
+        assert_stored(&cluster, keyspace, "short", &stored_values(&cluster, "default", "short"));
     }
 }
 
 #[test]
 fn load_honours_or_rejects_the_ttl_of_each_row() {
     let cluster = Cluster::start(1);
-    succeeds(&cluster, "keyspaces create cache --n 1 --ttl 1h");
-    succeeds(&cluster, "-k cache put refreshed v --ttl 5m");
+    kvctl_ok(&cluster, "keyspaces create cache --n 1 --ttl 1h");
+    kvctl_ok(&cluster, "-k cache put refreshed v --ttl 5m");
     let rows = r#"{"key":"long","value":"v","ttl":"2h"}
                   {"key":"permanent","value":"v","ttl":"0"}
                   {"key":"zero","value":"v","expires_at_ms":0}
                   {"key":"default","value":"v"}
                   {"key":"refreshed","value":"v"}"#;
-    exits(&load(&cluster, "-k cache", rows), 0);
+    assert_exit_code(&load(&cluster, "-k cache", rows), 0);
     assert_stored(&cluster, "cache", "long", &[("v", now_ms() + 2 * HOUR_MS)]);
     for key in ["permanent", "zero"] {
         assert_stored(&cluster, "cache", key, &[("v", 0)]);
@@ -330,10 +338,10 @@ fn load_honours_or_rejects_the_ttl_of_each_row() {
     for fields in [r#""ttl":"soon""#, r#""ttl":30"#, r#""ttl":"1h","expires_at_ms":1"#] {
         let rejected =
             load(&cluster, "-k cache", &format!(r#"{{"key":"bad","value":"v",{fields}}}"#));
-        exits(&rejected, 2);
+        assert_exit_code(&rejected, 2);
         assert_contains(&rejected.stdout, "line 1: ttl ");
     }
-    assert_eq!(stored(&cluster, "cache", "bad"), []);
+    assert_eq!(stored_values(&cluster, "cache", "bad"), []);
 }
 
 #[test]
@@ -341,59 +349,59 @@ fn a_restored_counter_keeps_its_sum_and_expiry_and_keeps_counting() {
     let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
     let add_everywhere = || {
         for via in 0..3 {
-            ok(cluster.kvctl_via(via, &["incr", "hits", "--by", "5", "--ttl", "1h"]));
+            run_ok(cluster.kvctl_via(via, &["incr", "hits", "--by", "5", "--ttl", "1h"]));
         }
     };
     let expiry = now_ms() + HOUR_MS;
     add_everywhere();
-    backup(&cluster, dir.path(), &[]);
+    create_backup(&cluster, dir.path(), &[]);
     // The incremental backup has to notice increments, which change neither the expiry nor a sibling.
     add_everywhere();
-    let saved = backup(&cluster, dir.path(), &[]);
+    let saved = create_backup(&cluster, dir.path(), &[]);
     let restore = format!("backup restore {} -k default --yes", saved.display());
-    let dump = succeeds(&cluster, "dump");
-    assert_eq!(succeeds(&cluster, "incr hits"), "31\n");
-    let shown = json(succeeds(&cluster, "get hits -o json").as_bytes());
+    let dump = kvctl_ok(&cluster, "dump");
+    assert_eq!(kvctl_ok(&cluster, "incr hits"), "31\n");
+    let shown = json(kvctl_ok(&cluster, "get hits -o json").as_bytes());
     assert_eq!(shown["siblings"][0]["is_counter"], true);
 
     let refused = kvctl(&cluster, &format!("{restore} --on-conflict sibling"));
-    exits(&refused, 4);
+    assert_exit_code(&refused, 4);
     assert_contains(&refused.stdout, "may be a counter");
-    exits(&load(&cluster, "--on-conflict sibling", &dump), 4);
-    succeeds(&cluster, &format!("{restore} --on-conflict skip"));
-    succeeds(&cluster, "resolve hits --pick newest");
+    assert_exit_code(&load(&cluster, "--on-conflict sibling", &dump), 4);
+    kvctl_ok(&cluster, &format!("{restore} --on-conflict skip"));
+    kvctl_ok(&cluster, "resolve hits --pick newest");
     assert_stored(&cluster, "default", "hits", &[("31", expiry)]);
 
-    succeeds(&cluster, "keyspaces create locks --mode linearizable");
+    kvctl_ok(&cluster, "keyspaces create locks --mode linearizable");
     for keyspace in ["default", "copy", "locks"] {
         let add = format!("incr hits -k {keyspace} --ttl 9h");
-        succeeds(&cluster, &format!("{restore} --into {keyspace}"));
-        assert_eq!([(); 2].map(|()| succeeds(&cluster, &add)), ["31\n", "32\n"], "{keyspace}");
-        exits(&load(&cluster, &format!("-k {keyspace}"), &dump), 0);
-        assert_eq!(succeeds(&cluster, &add), "31\n", "{keyspace}");
+        kvctl_ok(&cluster, &format!("{restore} --into {keyspace}"));
+        assert_eq!([(); 2].map(|()| kvctl_ok(&cluster, &add)), ["31\n", "32\n"], "{keyspace}");
+        assert_exit_code(&load(&cluster, &format!("-k {keyspace}"), &dump), 0);
+        assert_eq!(kvctl_ok(&cluster, &add), "31\n", "{keyspace}");
         assert_stored(&cluster, keyspace, "hits", &[("31", expiry)]);
     }
-    succeeds(&cluster, "keyspaces create lww --conflicts newest");
-    succeeds(&cluster, &format!("{restore} --into lww"));
+    kvctl_ok(&cluster, "keyspaces create lww --conflicts newest");
+    kvctl_ok(&cluster, &format!("{restore} --into lww"));
     assert_stored(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
 /// A partial reset changes the sum, but neither the context nor the expiry.
 #[test]
-fn an_incremental_backup_notices_a_partial_reset_of_a_counter() {
+fn incremental_backup_detects_a_partial_counter_reset() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    let added = json(succeeds(&cluster, "incr n --by 1000 -o json").as_bytes());
-    succeeds(&cluster, "incr n");
-    backup(&cluster, dir.path(), &[]);
-    succeeds(&cluster, &format!("delete n --context {}", added["context"].as_str().unwrap()));
+    let added = json(kvctl_ok(&cluster, "incr n --by 1000 -o json").as_bytes());
+    kvctl_ok(&cluster, "incr n");
+    create_backup(&cluster, dir.path(), &[]);
+    kvctl_ok(&cluster, &format!("delete n --context {}", added["context"].as_str().unwrap()));
     assert_stored(&cluster, "default", "n", &[("1", 0)]);
-    let saved = backup(&cluster, dir.path(), &[]);
-    succeeds(&cluster, &format!("backup restore {} -k default --into copy --yes", saved.display()));
+    let saved = create_backup(&cluster, dir.path(), &[]);
+    kvctl_ok(&cluster, &format!("backup restore {} -k default --into copy --yes", saved.display()));
     assert_stored(&cluster, "copy", "n", &[("1", 0)]);
 }
 
 #[test]
-fn the_parts_of_an_older_counter_are_summed_or_refused() {
+fn legacy_counter_shards_are_summed_or_rejected() {
     let cluster = Cluster::start(1);
     let expiry = now_ms() + HOUR_MS;
     let dump = |parts: &[&str]| -> String {
@@ -402,35 +410,35 @@ fn the_parts_of_an_older_counter_are_summed_or_refused() {
     };
     let parts = dump(&["3\\n", "3\\n"]);
     for (keyspace, policy) in [("lww", "--conflicts newest"), ("locks", "--mode linearizable")] {
-        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
+        kvctl_ok(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
         let refused = load(&cluster, &format!("-k {keyspace}"), &parts);
-        exits(&refused, 4);
+        assert_exit_code(&refused, 4);
         assert_contains(&refused.stdout, "--sum-integers");
         let sum = format!("-k {keyspace} --sum-integers");
-        exits(&load(&cluster, &sum, &parts), 0);
-        exits(&load(&cluster, &sum, &dump(&["1", &i64::MAX.to_string()])), 2);
+        assert_exit_code(&load(&cluster, &sum, &parts), 0);
+        assert_exit_code(&load(&cluster, &sum, &dump(&["1", &i64::MAX.to_string()])), 2);
         assert_stored(&cluster, keyspace, "n", &[("6", expiry)]);
     }
 
-    exits(&load(&cluster, "-k default", &dump(&["3", "3"])), 0);
-    assert_eq!(succeeds(&cluster, "incr n --by 0"), "6\n");
-    exits(&load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
-    exits(&load(&cluster, "--on-conflict skip", &dump(&["6", "4"])), 0);
+    assert_exit_code(&load(&cluster, "-k default", &dump(&["3", "3"])), 0);
+    assert_eq!(kvctl_ok(&cluster, "incr n --by 0"), "6\n");
+    assert_exit_code(&load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
+    assert_exit_code(&load(&cluster, "--on-conflict skip", &dump(&["6", "4"])), 0);
     assert_stored(&cluster, "default", "n", &[("6", expiry)]);
-    exits(&load(&cluster, "--on-conflict sibling --plain-integers", &dump(&["4"])), 0);
-    exits(&kvctl(&cluster, "resolve n --pick newest"), 4);
-    assert_eq!(succeeds(&cluster, "incr n --by 0"), "10\n");
+    assert_exit_code(&load(&cluster, "--on-conflict sibling --plain-integers", &dump(&["4"])), 0);
+    assert_exit_code(&kvctl(&cluster, "resolve n --pick newest"), 4);
+    assert_eq!(kvctl_ok(&cluster, "incr n --by 0"), "10\n");
 }
 
 #[test]
-fn integers_that_were_put_are_an_ordinary_conflict() {
+fn integer_siblings_written_by_put_are_an_ordinary_conflict() {
     let cluster = Cluster::start(1);
     for value in ["1", "2"] {
         let line = format!(r#"{{"key":"n","value":"{value}"}}"#);
-        exits(&load(&cluster, "--on-conflict sibling", &line), 0);
+        assert_exit_code(&load(&cluster, "--on-conflict sibling", &line), 0);
     }
-    exits(&kvctl(&cluster, "get n"), 4);
-    succeeds(&cluster, "resolve n --pick newest");
+    assert_exit_code(&kvctl(&cluster, "get n"), 4);
+    kvctl_ok(&cluster, "resolve n --pick newest");
     assert_stored(&cluster, "default", "n", &[("2", 0)]);
 }
 
@@ -441,19 +449,19 @@ fn siblings_are_rejected_by_a_keyspace_that_holds_one_value_per_key() {
     let rows = [("siblings", "a"), ("siblings", "b"), ("counter", "5"), ("counter", "5")];
     let dump = rows.map(row).concat() + &row(("member", "")).repeat(2) + &row(("single", "v"));
     for (keyspace, policy) in [("lww", "--conflicts newest"), ("locks", "--mode linearizable")] {
-        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
+        kvctl_ok(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
         let loaded = load(&cluster, &format!("-k {keyspace}"), &dump);
-        exits(&loaded, 12);
+        assert_exit_code(&loaded, 12);
         assert_eq!(text(&loaded.stdout).matches("holds one per key").count(), 2);
         for key in ["siblings", "counter"] {
-            assert_eq!(stored(&cluster, keyspace, key), []);
+            assert_eq!(stored_values(&cluster, keyspace, key), []);
         }
         assert_stored(&cluster, keyspace, "member", &[("", 0)]);
 
         let keep = format!("-k {keyspace} --on-conflict sibling");
-        exits(&load(&cluster, &keep, r#"{"key":"single","value":"other"}"#), 4);
+        assert_exit_code(&load(&cluster, &keep, r#"{"key":"single","value":"other"}"#), 4);
         assert_stored(&cluster, keyspace, "single", &[("v", 0)]);
-        exits(
+        assert_exit_code(
             &load(&cluster, &keep, r#"{"key":"single","value":"v"} {"key":"new","value":"v"}"#),
             0,
         );
@@ -464,38 +472,41 @@ fn siblings_are_rejected_by_a_keyspace_that_holds_one_value_per_key() {
 #[test]
 fn a_repeated_load_does_not_rewrite_linearizable_values() {
     let cluster = Cluster::start(1);
-    succeeds(&cluster, "keyspaces create locks --n 1 --mode linearizable");
-    exits(&load(&cluster, "-k locks", &rows(0..3, "v")), 0);
+    kvctl_ok(&cluster, "keyspaces create locks --n 1 --mode linearizable");
+    assert_exit_code(&load(&cluster, "-k locks", &rows(0..3, "v")), 0);
     // A rewrite would change the contexts, and fail the next conditional write of every client.
-    let before = succeeds(&cluster, "-k locks dump");
+    let before = kvctl_ok(&cluster, "-k locks dump");
     for policy in ["replace", "sibling", "skip"] {
-        exits(&load(&cluster, &format!("-k locks --on-conflict {policy}"), &rows(0..3, "v")), 0);
-        assert_eq!(succeeds(&cluster, "-k locks dump"), before, "{policy}");
+        assert_exit_code(
+            &load(&cluster, &format!("-k locks --on-conflict {policy}"), &rows(0..3, "v")),
+            0,
+        );
+        assert_eq!(kvctl_ok(&cluster, "-k locks dump"), before, "{policy}");
     }
 }
 
 #[test]
 fn invalid_quorum_options_are_rejected_before_anything_is_written() {
     let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
-    succeeds(&cluster, "keyspaces create locks --mode linearizable");
-    succeeds(&cluster, "put k old");
-    backup(&cluster, dir.path(), &[]);
-    succeeds(&cluster, "put k new");
+    kvctl_ok(&cluster, "keyspaces create locks --mode linearizable");
+    kvctl_ok(&cluster, "put k old");
+    create_backup(&cluster, dir.path(), &[]);
+    kvctl_ok(&cluster, "put k new");
     for option in ["--sloppy", "--w 4", "--w 0"] {
-        exits(&load(&cluster, &format!("-k locks {option}"), &rows(0..1, "v")), 2);
+        assert_exit_code(&load(&cluster, &format!("-k locks {option}"), &rows(0..1, "v")), 2);
         let restore = format!("backup restore {} --yes {option}", dir.path().display());
-        exits(&kvctl(&cluster, &restore), 2);
+        assert_exit_code(&kvctl(&cluster, &restore), 2);
     }
-    assert_eq!(stored(&cluster, "locks", "k0"), []);
+    assert_eq!(stored_values(&cluster, "locks", "k0"), []);
     assert_stored(&cluster, "default", "k", &[("new", 0)]);
 }
 
 #[test]
-fn dump_warns_that_a_tree_does_not_record_expiry() {
+fn dump_to_directory_tree_warns_that_expiry_is_not_recorded() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    succeeds(&cluster, "put k v --ttl 1h");
+    kvctl_ok(&cluster, "put k v --ttl 1h");
     let dump = kvctl(&cluster, &format!("dump --tree {}", dir.path().display()));
-    exits(&dump, 0);
+    assert_exit_code(&dump, 0);
     assert_contains(&dump.stderr, "does not record the expiry of 1 values");
 }
 
@@ -503,13 +514,13 @@ fn dump_warns_that_a_tree_does_not_record_expiry() {
 fn backups_are_accessible_only_to_their_owner() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let backups = dir.path().join("backups");
-    succeeds(&cluster, "put k v");
+    kvctl_ok(&cluster, "put k v");
     // A restrictive umask in the test environment would hide the wrong mode.
     let mut create = Command::new("sh");
     create.args(["-c", r#"umask 0 && exec "$0" backup create "$1""#]);
     create.arg(binary("kvctl")).arg(&backups).env_clear();
     create.env("HOME", cluster.dir()).env("KVCTL_ENDPOINTS", &cluster.nodes[0].address);
-    exits(&create.output().unwrap(), 0);
+    assert_exit_code(&create.output().unwrap(), 0);
     let (mut paths, mut checked) = (vec![backups], 0);
     while let Some(path) = paths.pop() {
         let expected = if path.is_dir() { 0o700 } else { 0o600 };
@@ -521,74 +532,74 @@ fn backups_are_accessible_only_to_their_owner() {
 }
 
 #[test]
-fn restore_always_names_the_backup_and_its_cluster() {
+fn restore_always_prints_the_backup_id_and_source_cluster() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let at = dir.path().display();
-    backup(&cluster, dir.path(), &[]);
-    let list = json(succeeds(&cluster, &format!("backup list {at} -o json")).as_bytes());
+    create_backup(&cluster, dir.path(), &[]);
+    let list = json(kvctl_ok(&cluster, &format!("backup list {at} -o json")).as_bytes());
     let made = &list["data"][0];
     let [id, cluster_id] = [&made["backup"], &made["cluster"]["id"]].map(|it| it.as_str().unwrap());
     for flags in ["--yes", "--yes --quiet"] {
         let restore = kvctl(&cluster, &format!("backup restore {at} {flags}"));
-        exits(&restore, 0);
+        assert_exit_code(&restore, 0);
         assert_contains(&restore.stderr, &format!("backup {id} of cluster test ({cluster_id})"));
     }
 }
 
 #[test]
-fn a_damaged_keyspace_does_not_block_an_intact_one() {
+fn corrupt_keyspace_does_not_block_restoring_an_intact_one() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let at = dir.path().display();
-    succeeds(&cluster, "keyspaces create other --n 1");
+    kvctl_ok(&cluster, "keyspaces create other --n 1");
     let put_both = |value: &str| {
         for keyspace in ["default", "other"] {
-            succeeds(&cluster, &format!("-k {keyspace} put k {value}"));
+            kvctl_ok(&cluster, &format!("-k {keyspace} put k {value}"));
         }
     };
     put_both("old");
-    let file_of_other = files(&backup(&cluster, dir.path(), &[])).pop().unwrap();
+    let file_of_other = data_files(&create_backup(&cluster, dir.path(), &[])).pop().unwrap();
     fs::write(file_of_other, "damaged").unwrap();
     put_both("new");
     for selection in ["", " -k other"] {
-        exits(&kvctl(&cluster, &format!("backup verify {at}{selection}")), 11);
-        exits(&kvctl(&cluster, &format!("backup restore {at} --yes{selection}")), 11);
+        assert_exit_code(&kvctl(&cluster, &format!("backup verify {at}{selection}")), 11);
+        assert_exit_code(&kvctl(&cluster, &format!("backup restore {at} --yes{selection}")), 11);
     }
     assert_stored(&cluster, "default", "k", &[("new", 0)]);
-    succeeds(&cluster, &format!("backup verify {at} -k default"));
-    succeeds(&cluster, &format!("backup restore {at} -k default --yes"));
+    kvctl_ok(&cluster, &format!("backup verify {at} -k default"));
+    kvctl_ok(&cluster, &format!("backup restore {at} -k default --yes"));
     assert_stored(&cluster, "default", "k", &[("old", 0)]);
     assert_stored(&cluster, "other", "k", &[("new", 0)]);
-    assert_eq!(succeeds(&cluster, &format!("backup list {at} -k absent -o name")), "");
+    assert_eq!(kvctl_ok(&cluster, &format!("backup list {at} -k absent -o name")), "");
 }
 
 #[test]
-fn a_damaged_manifest_blocks_neither_listing_nor_other_backups() {
+fn corrupt_manifest_blocks_neither_listing_nor_other_backups() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let at = dir.path().display();
-    succeeds(&cluster, "put k first");
-    let first = backup(&cluster, dir.path(), &[]);
+    kvctl_ok(&cluster, "put k first");
+    let first = create_backup(&cluster, dir.path(), &[]);
     let first = first.file_name().unwrap().to_str().unwrap();
-    succeeds(&cluster, "put k second");
-    let second = backup(&cluster, dir.path(), &[]);
-    succeeds(&cluster, "delete k");
+    kvctl_ok(&cluster, "put k second");
+    let second = create_backup(&cluster, dir.path(), &[]);
+    kvctl_ok(&cluster, "delete k");
 
     fs::write(second.join("manifest.json"), "{").unwrap();
-    assert_eq!(succeeds(&cluster, &format!("backup list {at} -o name")).lines().count(), 2);
+    assert_eq!(kvctl_ok(&cluster, &format!("backup list {at} -o name")).lines().count(), 2);
     let verify = kvctl(&cluster, &format!("backup verify {at}"));
-    exits(&verify, 11);
+    assert_exit_code(&verify, 11);
     assert_contains(&verify.stdout, "manifest.json");
-    succeeds(&cluster, &format!("backup restore {at} -k default --yes"));
+    kvctl_ok(&cluster, &format!("backup restore {at} -k default --yes"));
     assert_stored(&cluster, "default", "k", &[("second", 0)]);
 
     for name in ["manifest.copy.json", "manifest.json"] {
         fs::remove_file(second.join(name)).unwrap();
         let list = kvctl(&cluster, &format!("backup list {at} -o name"));
-        exits(&list, 12);
+        assert_exit_code(&list, 12);
         assert_eq!(text(&list.stdout).trim(), first);
         assert_contains(&list.stderr, second.to_str().unwrap());
-        exits(&kvctl(&cluster, &format!("backup restore {at} --yes")), 11);
+        assert_exit_code(&kvctl(&cluster, &format!("backup restore {at} --yes")), 11);
     }
-    succeeds(&cluster, &format!("backup restore {at} --backup {first} --yes"));
+    kvctl_ok(&cluster, &format!("backup restore {at} --backup {first} --yes"));
     assert_stored(&cluster, "default", "k", &[("first", 0)]);
 }
 
@@ -615,7 +626,7 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
     let keyspaces: Vec<(String, String)> = keyspaces.collect();
     // Returns the sorted keys and values, and the expiry time of each.
     let contents = |keyspace: &str| {
-        let dump = succeeds(&cluster, &format!("-k {keyspace} dump --timeout 60s"));
+        let dump = kvctl_ok(&cluster, &format!("-k {keyspace} dump --timeout 60s"));
         let entry = |line: &str| {
             let row = json(line.as_bytes());
             let at_ms = row["expires_at_ms"].as_u64().unwrap_or(0);
@@ -626,14 +637,14 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
         entries.into_iter().unzip::<_, _, Vec<String>, Vec<u64>>()
     };
     let policy = |keyspace: &str| {
-        let list = succeeds(&cluster, "keyspaces list -o tsv");
+        let list = kvctl_ok(&cluster, "keyspaces list -o tsv");
         let row = list.lines().find_map(|row| row.strip_prefix(&format!("{keyspace}\t")));
         row.unwrap().to_owned()
     };
 
     let mut originals = Vec::new();
     for (name, flags) in &keyspaces {
-        succeeds(&cluster, &format!("keyspaces create {name} {flags}"));
+        kvctl_ok(&cluster, &format!("keyspaces create {name} {flags}"));
         let has_max = flags.contains("--ttl-max");
         let ttls = ["null", r#""2h""#, if has_max { r#""3h""# } else { r#""0""# }];
         let row = |i: usize| {
@@ -641,26 +652,26 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
             format!(r#"{{"key":"g{group}/k{i}","value":"{value}","ttl":{ttl}}}"#)
         };
         let rows: String = (0..KEYS).map(row).collect();
-        exits(&load(&cluster, &format!("-k {name} --timeout 60s"), &rows), 0);
+        assert_exit_code(&load(&cluster, &format!("-k {name} --timeout 60s"), &rows), 0);
         assert_stored(&cluster, name, "g1/k1", &[("value 1 ".repeat(20), now_ms() + 2 * HOUR_MS)]);
         if has_max {
-            succeeds(&cluster, &format!("-k {name} sadd set a b c"));
-            succeeds(&cluster, &format!("-k {name} srem set b"));
+            kvctl_ok(&cluster, &format!("-k {name} sadd set a b c"));
+            kvctl_ok(&cluster, &format!("-k {name} srem set b"));
         }
         let original = contents(name);
         assert_eq!(original.0.len(), KEYS + if has_max { 2 } else { 0 }, "{name}");
         originals.push(original);
     }
-    let made = backup(&cluster, dir.path(), &["--timeout", "60s"]);
-    succeeds(&cluster, &format!("backup verify {}", made.display()));
+    let made = create_backup(&cluster, dir.path(), &["--timeout", "60s"]);
+    kvctl_ok(&cluster, &format!("backup verify {}", made.display()));
     let restore = format!("backup restore {} --yes --timeout 60s", made.display());
     for (name, _) in &keyspaces {
-        succeeds(&cluster, &format!("{restore} -k {name} --into {name}-copy"));
+        kvctl_ok(&cluster, &format!("{restore} -k {name} --into {name}-copy"));
         assert_eq!(policy(&format!("{name}-copy")), policy(name));
-        succeeds(&cluster, &format!("-k {name} delete g0/k0"));
-        succeeds(&cluster, &format!("-k {name} put g1/k1 changed"));
+        kvctl_ok(&cluster, &format!("-k {name} delete g0/k0"));
+        kvctl_ok(&cluster, &format!("-k {name} put g1/k1 changed"));
     }
-    succeeds(&cluster, &restore);
+    kvctl_ok(&cluster, &restore);
 
     for ((name, flags), (values, expiries)) in keyspaces.iter().zip(&originals) {
         for keyspace in [name.clone(), format!("{name}-copy")] {
@@ -669,12 +680,12 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
             let drift_ms = restored.1.iter().zip(expiries).map(|(a, b)| a.abs_diff(*b)).max();
             assert!(drift_ms < Some(DRIFT_MS), "{keyspace}: expiry moved by {drift_ms:?} ms");
             if flags.contains("--group-by") {
-                assert_eq!(succeeds(&cluster, &format!("-k {keyspace} smembers set")), "a\nc\n");
+                assert_eq!(kvctl_ok(&cluster, &format!("-k {keyspace} smembers set")), "a\nc\n");
             }
         }
     }
     for node in &mut cluster.nodes {
-        assert_eq!(node.has_ended(), None, "{}", node.name);
+        assert_eq!(node.exit_status(), None, "{}", node.name);
     }
 }
 
@@ -684,10 +695,10 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
 fn dumps_and_backups_of_the_previous_release_still_load() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/api/backup/format-1");
     let (cluster, made) = (Cluster::start(1), samples.join("backup"));
-    ok(cluster.kvctl(&["backup", "verify", made.to_str().unwrap()]));
-    ok(cluster.kvctl(&["backup", "restore", made.to_str().unwrap(), "--yes"]));
-    succeeds(&cluster, "keyspaces create loaded --n 1 --ttl 1h");
-    exits(
+    run_ok(cluster.kvctl(&["backup", "verify", made.to_str().unwrap()]));
+    run_ok(cluster.kvctl(&["backup", "restore", made.to_str().unwrap(), "--yes"]));
+    kvctl_ok(&cluster, "keyspaces create loaded --n 1 --ttl 1h");
+    assert_exit_code(
         &load(&cluster, "-k loaded", &fs::read_to_string(samples.join("dump.jsonl")).unwrap()),
         0,
     );
@@ -696,6 +707,6 @@ fn dumps_and_backups_of_the_previous_release_still_load() {
         assert_stored(&cluster, keyspace, "s/added", &[("v", 0)]);
         assert_stored(&cluster, keyspace, "s/expiring", &[("v", 4_908_623_114_181)]);
         assert_stored(&cluster, keyspace, "s/mixed", &[("a", 0), ("b", 4_908_623_114_218)]);
-        assert_eq!(stored(&cluster, keyspace, "s/deleted"), []);
+        assert_eq!(stored_values(&cluster, keyspace, "s/deleted"), []);
     }
 }

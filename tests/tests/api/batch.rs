@@ -8,15 +8,15 @@ use proto::v1::{
 use rustix::process::Signal;
 use tests::check;
 use tests::eventually;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, ok, run, text};
-use tests::rng::seed_of_run;
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, run, run_ok, text};
+use tests::rng::test_seed;
 use tests::scenario::wait_until_no_hints;
-use tests::topology::exits;
+use tests::topology::assert_exit_code;
 
 /// A generous request timeout, because test machines are busy and nodes are built without
 /// optimisation.
-const PATIENCE_MS: u32 = 30_000;
+const REQUEST_TIMEOUT_MS: u32 = 30_000;
 
 fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
@@ -27,7 +27,7 @@ fn put_all(
     via: usize,
     puts: Vec<PutRequest>,
 ) -> Vec<Result<WriteReply, ErrorCode>> {
-    let request = PutManyRequest { puts, timeout_ms: PATIENCE_MS };
+    let request = PutManyRequest { puts, timeout_ms: REQUEST_TIMEOUT_MS };
     let client = cluster.client(via);
     let reply = cluster.block_on(async { client.kv().put_many(request).await }).unwrap();
     let outcome = |one: proto::v1::PutOutcome| match one.outcome.unwrap() {
@@ -39,12 +39,13 @@ fn put_all(
 
 fn get_all(cluster: &Cluster, via: usize, keys: &[String]) -> GetManyReply {
     let keys = keys.iter().map(|key| Bytes::from(key.clone())).collect();
-    let request = GetManyRequest { keys, timeout_ms: PATIENCE_MS, ..GetManyRequest::default() };
+    let request =
+        GetManyRequest { keys, timeout_ms: REQUEST_TIMEOUT_MS, ..GetManyRequest::default() };
     let client = cluster.client(via);
     cluster.block_on(async { client.kv().get_many(request).await }).unwrap().into_inner()
 }
 
-fn found(reply: GetManyReply) -> Vec<Result<GetReply, ErrorCode>> {
+fn get_results(reply: GetManyReply) -> Vec<Result<GetReply, ErrorCode>> {
     let outcome = |one: proto::v1::GetOutcome| match one.outcome.unwrap() {
         get_outcome::Outcome::Found(reply) => Ok(reply),
         get_outcome::Outcome::Failed(detail) => Err(detail.code()),
@@ -57,10 +58,10 @@ fn values(reply: GetReply) -> Vec<String> {
 }
 
 #[test]
-fn each_key_of_a_batch_has_an_outcome_of_its_own() {
+fn each_key_in_a_batch_has_its_own_outcome() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "old", "v0"]));
-    let seen = found(get_all(&cluster, 0, &["old".into()])).remove(0).unwrap().context;
+    run_ok(cluster.kvctl(&["put", "old", "v0"]));
+    let seen = get_results(get_all(&cluster, 0, &["old".into()])).remove(0).unwrap().context;
     let puts = vec![
         put("a", "1"),
         PutRequest { context: seen, ..put("old", "v1") },
@@ -80,25 +81,25 @@ fn each_key_of_a_batch_has_an_outcome_of_its_own() {
     put_all(&cluster, 2, vec![PutRequest { context, ..put("old", "v2") }])[0].as_ref().unwrap();
 
     // Puts of the same key are applied in order.
-    let a = found(get_all(&cluster, 1, &["a".into()])).remove(0).unwrap();
+    let a = get_results(get_all(&cluster, 1, &["a".into()])).remove(0).unwrap();
     assert_eq!(values(a), ["2"]);
 
     let keys = ["old", "none", "large"].map(String::from);
-    let mut read = found(get_all(&cluster, 2, &keys)).into_iter().map(Result::unwrap);
+    let mut read = get_results(get_all(&cluster, 2, &keys)).into_iter().map(Result::unwrap);
     assert_eq!(values(read.next().unwrap()), ["v2"]);
     assert_eq!(read.next().unwrap(), GetReply::default());
     assert_eq!(read.next().unwrap().siblings[0].value.len(), 300_000);
 }
 
 #[test]
-fn what_does_not_fit_into_one_reply_is_asked_for_again() {
+fn oversized_batch_get_returns_a_prefix_of_the_keys() {
     let cluster = Cluster::start(3);
     let keys: Vec<String> = (0..10).map(|i| format!("k{i}")).collect();
     let puts = keys.iter().map(|key| put(key, vec![b'x'; 1 << 20])).collect();
     assert!(put_all(&cluster, 0, puts).iter().all(Result::is_ok));
     let (mut rest, mut replies) = (&keys[..], 0);
     while !rest.is_empty() {
-        let read = found(get_all(&cluster, 1, rest));
+        let read = get_results(get_all(&cluster, 1, rest));
         assert!(!read.is_empty() && read.len() < 4, "{}", read.len());
         assert!(read.iter().all(|it| it.as_ref().unwrap().siblings[0].value.len() == 1 << 20));
         rest = &rest[read.len()..];
@@ -113,7 +114,7 @@ fn what_does_not_fit_into_one_reply_is_asked_for_again() {
 }
 
 #[test]
-fn a_batch_is_whole_on_a_node_that_was_away() {
+fn batch_reaches_a_replica_that_was_down() {
     let mut cluster = Cluster::start(3);
     let keys: Vec<String> = (0..600).map(|i| format!("k{i}")).collect();
     let puts = |value: &str| keys.iter().map(|key| put(key, value.to_owned())).collect();
@@ -122,16 +123,16 @@ fn a_batch_is_whole_on_a_node_that_was_away() {
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for key in [&keys[0], &keys[599]] {
-        let copy = || cluster.copy(0, "n3", key.as_bytes());
+        let copy = || cluster.read_copy(0, "n3", key.as_bytes());
         eventually("the write to reach the restarted node", || copy().present.then_some(()));
     }
-    let read = found(get_all(&cluster, 2, &keys));
+    let read = get_results(get_all(&cluster, 2, &keys));
     assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
 }
 
 /// With five nodes, no node is a replica of every key, so part of each batch is forwarded.
 #[test]
-fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
+fn batches_behave_the_same_through_every_node() {
     let cluster = Cluster::start(5);
     let keys: Vec<String> = (0..300).map(|i| format!("k{i}")).collect();
     let mut contexts = vec![Bytes::new(); keys.len()];
@@ -143,7 +144,7 @@ fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
         });
         let outcomes = put_all(&cluster, via, puts.collect());
         contexts = outcomes.into_iter().map(|outcome| outcome.unwrap().context).collect();
-        let read = found(get_all(&cluster, (via + 2) % 5, &keys));
+        let read = get_results(get_all(&cluster, (via + 2) % 5, &keys));
         assert!(read.len() == keys.len());
         assert!(read.into_iter().all(|it| values(it.unwrap()) == [value.as_str()]));
     }
@@ -159,7 +160,7 @@ fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
 
 /// Runs `batch` while one node is paused, and asserts that it completes before peers drop the link
 /// to that node after 3 seconds of silence.
-fn while_one_is_frozen(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])) {
+fn with_one_node_paused(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])) {
     let cluster = Cluster::start(nodes);
     let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -180,10 +181,10 @@ fn while_one_is_frozen(nodes: usize, batch: impl Fn(&Cluster, usize, &[String]))
 }
 
 #[test]
-fn a_batch_of_gets_does_not_wait_for_a_frozen_node() {
+fn batch_get_does_not_wait_for_a_paused_node() {
     for nodes in [3, 5] {
-        while_one_is_frozen(nodes, |cluster, via, keys| {
-            let read = found(get_all(cluster, via, keys));
+        with_one_node_paused(nodes, |cluster, via, keys| {
+            let read = get_results(get_all(cluster, via, keys));
             assert!(read.len() == keys.len());
             assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
         });
@@ -191,9 +192,9 @@ fn a_batch_of_gets_does_not_wait_for_a_frozen_node() {
 }
 
 #[test]
-fn a_batch_of_puts_that_reads_first_does_not_wait_for_a_frozen_node() {
+fn replacing_batch_put_does_not_wait_for_a_paused_node() {
     for nodes in [3, 5] {
-        while_one_is_frozen(nodes, |cluster, via, keys| {
+        with_one_node_paused(nodes, |cluster, via, keys| {
             let puts = keys.iter().map(|key| PutRequest { replace: true, ..put(key, "v") });
             assert!(put_all(cluster, via, puts.collect()).iter().all(Result::is_ok));
         });
@@ -203,15 +204,15 @@ fn a_batch_of_puts_that_reads_first_does_not_wait_for_a_frozen_node() {
 /// Puts that were forwarded to a paused node are retried on another replica, and applied again when
 /// the paused node resumes. Each must still count as one write.
 #[test(long)]
-fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
+fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     let mut cluster = Cluster::start(5);
     let mut load = Load::start(
         &cluster.nodes,
-        Options { seed: seed_of_run(), in_batches: true, ..Options::default() },
+        LoadOptions { seed: test_seed(), in_batches: true, ..LoadOptions::default() },
     );
     let pass = |more| {
-        let enough = load.begun() + more;
-        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
+        let enough = load.invoked_count() + more;
+        eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in 0..3 {
         pass(300);
@@ -224,32 +225,32 @@ fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
         cluster.nodes[victim + 1].start();
         (0..5).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4", "n5"]));
     }
-    load.rest();
+    load.drain();
     wait_until_no_hints(&cluster);
     let history = load.stop_and_read_all(3);
-    check::expect_sound(&history, cluster.dir());
-    let summary = Summary::of(&history);
-    assert!(["get", "put"].iter().all(|kind| summary.of_kind(kind).ok > 100), "{summary}");
+    check::assert_consistent(&history, cluster.dir());
+    let summary = Summary::from_history(&history);
+    assert!(["get", "put"].iter().all(|kind| summary.stats_for(kind).ok > 100), "{summary}");
 }
 
 /// Kills and restarts the nodes one at a time.
 #[test]
-fn nothing_that_was_acknowledged_in_a_batch_is_lost_when_nodes_are_killed() {
+fn acknowledged_batch_writes_survive_node_crashes() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     let load = Load::start(
         &cluster.nodes,
-        Options {
-            seed: seed_of_run(),
+        LoadOptions {
+            seed: test_seed(),
             keyspace: "strict".into(),
             strict: true,
             in_batches: true,
-            ..Options::default()
+            ..LoadOptions::default()
         },
     );
     let pass = |more| {
-        let enough = load.begun() + more;
-        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
+        let enough = load.invoked_count() + more;
+        eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in 0..3 {
         pass(300);
@@ -260,18 +261,18 @@ fn nothing_that_was_acknowledged_in_a_batch_is_lost_when_nodes_are_killed() {
     }
     pass(300);
     let history = load.stop_and_read_all(3);
-    check::expect_sound(&history, cluster.dir());
-    let summary = Summary::of(&history);
-    assert!(["get", "put"].iter().all(|kind| summary.of_kind(kind).ok > 100), "{summary}");
+    check::assert_consistent(&history, cluster.dir());
+    let summary = Summary::from_history(&history);
+    assert!(["get", "put"].iter().all(|kind| summary.stats_for(kind).ok > 100), "{summary}");
 }
 
 #[test]
 fn a_linearizable_batch_get_reports_that_a_majority_holds_the_value() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
     let (keyspace, keys) = ("locks".into(), vec!["k".into()]);
-    let request = GetManyRequest { keyspace, keys, r: None, timeout_ms: PATIENCE_MS };
+    let request = GetManyRequest { keyspace, keys, r: None, timeout_ms: REQUEST_TIMEOUT_MS };
     let client = cluster.client(0);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
     assert_eq!(reply.into_inner().outcomes[0].held_by, 2);
@@ -295,13 +296,13 @@ fn batches_and_loads_are_as_available_as_single_requests() {
 
     let client = cluster.client(via);
     let single_get = |key: &String| {
-        let (key, timeout_ms) = (key.clone().into(), PATIENCE_MS);
+        let (key, timeout_ms) = (key.clone().into(), REQUEST_TIMEOUT_MS);
         let get = GetRequest { key, timeout_ms, ..GetRequest::default() };
         cluster.block_on(async { client.kv().get(get).await }).is_ok()
     };
     let readable: Vec<bool> = keys.iter().map(single_get).collect();
     assert!(!readable[0], "a fallback cannot prove that a key is absent");
-    let batch = found(get_all(&cluster, via, &keys));
+    let batch = get_results(get_all(&cluster, via, &keys));
     assert_eq!(batch.iter().map(Result::is_ok).collect::<Vec<_>>(), readable);
 
     let load = |keys: &[String], options: &[&str]| {
@@ -310,12 +311,12 @@ fn batches_and_loads_are_as_available_as_single_requests() {
         let args = [&["load", "-", "--timeout", "60s"], options].concat();
         run(cluster.kvctl_via(via, &args).stdin(rows.as_bytes()))
     };
-    exits(&load(&keys[..1], &["--on-conflict", "skip"]), 5);
-    exits(&load(&keys[..1], &["--strict"]), 5);
+    assert_exit_code(&load(&keys[..1], &["--on-conflict", "skip"]), 5);
+    assert_exit_code(&load(&keys[..1], &["--strict"]), 5);
     let loaded = load(&keys, &[]);
-    exits(&loaded, 0);
+    assert_exit_code(&loaded, 0);
     assert!(text(&loaded.stderr).contains("none of their replicas could be read"));
-    let batch = found(get_all(&cluster, via, &keys));
+    let batch = get_results(get_all(&cluster, via, &keys));
     assert!(
         batch.len() == keys.len() && batch.into_iter().all(|it| values(it.unwrap()) == ["loaded"])
     );
@@ -333,14 +334,17 @@ fn puts_of_one_key_stay_ordered_under_both_names_of_the_default_keyspace() {
         ..put("k", value)
     });
     assert!(put_all(&cluster, 0, puts.into()).iter().all(Result::is_ok));
-    assert_eq!(values(found(get_all(&cluster, 0, &["k".into()])).remove(0).unwrap()), ["second"]);
+    assert_eq!(
+        values(get_results(get_all(&cluster, 0, &["k".into()])).remove(0).unwrap()),
+        ["second"]
+    );
 }
 
 /// With N=1 the coordinator is the only fallback that a put needs.
 #[test]
 fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
     let mut cluster = Cluster::start(2);
-    ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
     cluster.nodes[1].kill();
     cluster.wait_until_up(0, &["n1"]);
     let keys: Vec<String> = (0..40).map(|i| format!("k{i}")).collect();
@@ -351,10 +355,10 @@ fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
     wait_until_no_hints(&cluster);
     let keys = keys.into_iter().map(Bytes::from).collect();
     let request =
-        GetManyRequest { keyspace: "single".into(), keys, r: None, timeout_ms: PATIENCE_MS };
+        GetManyRequest { keyspace: "single".into(), keys, r: None, timeout_ms: REQUEST_TIMEOUT_MS };
     let client = cluster.client(1);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
     let read: Vec<_> =
-        found(reply.into_inner()).into_iter().map(|it| values(it.unwrap())).collect();
+        get_results(reply.into_inner()).into_iter().map(|it| values(it.unwrap())).collect();
     assert_eq!(read, vec![["v"]; 40]);
 }

@@ -1,18 +1,18 @@
 //! Tests for `kvctl bench`.
 
-use tests::process::{Cluster, ok};
+use tests::process::{Cluster, run_ok};
 use tests::topology::json;
 
 #[test]
-fn a_secured_cluster_is_measured_over_either_protocol() {
-    let cluster = Cluster::secured_with(3, |_| {});
+fn bench_works_on_a_tls_cluster_over_grpc_and_http() {
+    let cluster = Cluster::start_tls_with(3, |_| {});
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for protocol in ["grpc", "http"] {
         let mut args = "bench f --keys 20 --clients 3 --for 300ms --warm-up none --verify -o json"
             .split(' ')
             .collect::<Vec<_>>();
         args.extend((protocol == "http").then_some("--http"));
-        let found = json(&ok(cluster.kvctl(&args)));
+        let found = json(&run_ok(cluster.kvctl(&args)));
         let data = &found["data"];
         assert_eq!((data["protocol"].as_str(), &data["errors"]), (Some(protocol), &json(b"[]")));
         assert_eq!(data["nodes"].as_array().unwrap().len(), 3);

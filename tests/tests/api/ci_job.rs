@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use tests::process::{Node, binary};
 
 #[test(long)]
-fn a_job_runs_without_a_terminal_from_blank_nodes_to_a_dump_that_is_the_same() {
+fn non_interactive_job_builds_a_cluster_and_verifies_its_dump() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> =
         ["n1", "n2", "n3", "n4", "n5"].map(|name| Node::new(dir.path(), name)).into();
@@ -15,8 +15,8 @@ fn a_job_runs_without_a_terminal_from_blank_nodes_to_a_dump_that_is_the_same() {
     job.env_clear().env("HOME", dir.path()).env("PATH", format!("{programs}:/usr/bin:/bin"));
     job.envs(nodes.iter().map(|node| (&node.name, &node.address)));
     let output = job.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}:\n{said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{}:\n{stderr}", output.status);
     assert!(output.stdout.ends_with(b"done\n"));
-    assert!(!said.contains('\x1b'), "output must not be coloured without a terminal: {said}");
+    assert!(!stderr.contains('\x1b'), "output must not be coloured without a terminal: {stderr}");
 }

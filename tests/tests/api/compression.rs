@@ -6,7 +6,7 @@ use proto::v1::{ErrorCode, GetRequest, PutRequest, ScanRequest};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use tests::process::{Cluster, ok, text};
+use tests::process::{Cluster, run_ok, text};
 use tests::{eventually, random_bytes};
 
 /// One keyspace per compression setting, with the codec ID that its compressed values carry.
@@ -16,13 +16,13 @@ const KEYSPACES: [(&str, Option<u8>); 3] = [("off", None), ("lz4", Some(1)), ("z
 fn start() -> Cluster {
     let cluster = Cluster::start(3);
     for (codec, _) in KEYSPACES {
-        ok(cluster.kvctl(&["keyspaces", "create", codec, "--compression", codec]));
+        run_ok(cluster.kvctl(&["keyspaces", "create", codec, "--compression", codec]));
     }
     cluster
 }
 
 /// A test value and its request ID, which is used to locate the value in a data file.
-struct Stored {
+struct StoredValue {
     keyspace: &'static str,
     key: String,
     value: Vec<u8>,
@@ -32,7 +32,7 @@ struct Stored {
 }
 
 /// Writes several kinds of value to all replicas, rotating through the nodes.
-fn fill(cluster: &Cluster) -> Vec<Stored> {
+fn fill(cluster: &Cluster) -> Vec<StoredValue> {
     let sentence = b"to be compressed or not to be, that is the question; ";
     let words = |length| sentence.iter().copied().cycle().take(length).collect::<Vec<u8>>();
     let mut all = Vec::new();
@@ -46,7 +46,7 @@ fn fill(cluster: &Cluster) -> Vec<Stored> {
         ];
         for (key, value, codec) in values {
             let (key, request) = (format!("{keyspace}/{key}"), random_bytes(16));
-            all.push(Stored { keyspace, key, value, request, codec });
+            all.push(StoredValue { keyspace, key, value, request, codec });
         }
     }
     for (i, stored) in all.iter().enumerate() {
@@ -65,7 +65,7 @@ fn fill(cluster: &Cluster) -> Vec<Stored> {
 }
 
 /// Reads a value through node `via`.
-fn get(cluster: &Cluster, via: usize, stored: &Stored) -> Vec<u8> {
+fn get(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
     let (keyspace, key) = (stored.keyspace.into(), stored.key.clone().into());
     let request = GetRequest { keyspace, key, ..Default::default() };
     let client = cluster.client(via);
@@ -77,7 +77,7 @@ fn get(cluster: &Cluster, via: usize, stored: &Stored) -> Vec<u8> {
 /// Returns the offset, codec and stored length of each copy of a value in `file`; see
 /// docs/storage-format.md. The database also contains the request ID of a large value, but not its
 /// length.
-fn places(file: &[u8], stored: &Stored) -> Vec<(usize, u8, usize)> {
+fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
     let u32_at = |at: usize| {
         let bytes = file.get(at..at + 4).map_or([0; 4], |bytes| bytes.try_into().unwrap());
         u32::from_be_bytes(bytes) as usize
@@ -93,7 +93,7 @@ fn places(file: &[u8], stored: &Stored) -> Vec<(usize, u8, usize)> {
 }
 
 /// Returns the store's files that contain records.
-fn files(dir: &Path) -> Vec<std::path::PathBuf> {
+fn record_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let files = std::fs::read_dir(dir.join("store")).unwrap().map(|entry| entry.unwrap().path());
     let has_records = |path: &std::path::PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
@@ -103,14 +103,14 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn values_come_back_as_they_were_put_and_take_less_room() {
+fn compressed_values_round_trip_and_use_less_space() {
     let mut cluster = start();
     let all = fill(&cluster);
     for stored in &all {
         for via in 0..3 {
             assert!(get(&cluster, via, stored) == stored.value, "{} by n{}", stored.key, via + 1);
         }
-        let copy = cluster.copy_in(stored.keyspace, 0, "n3", stored.key.as_bytes());
+        let copy = cluster.read_copy_in(stored.keyspace, 0, "n3", stored.key.as_bytes());
         assert!(copy.copies[0].value == stored.value, "{}", stored.key);
     }
     for (keyspace, _) in KEYSPACES {
@@ -128,12 +128,12 @@ fn values_come_back_as_they_were_put_and_take_less_room() {
     }
 
     assert!(cluster.nodes[1].stop().success());
-    let store: Vec<u8> = files(&cluster.nodes[1].data_dir)
+    let store: Vec<u8> = record_files(&cluster.nodes[1].data_dir)
         .into_iter()
         .flat_map(|path| std::fs::read(path).unwrap())
         .collect();
     for stored in &all {
-        let places = places(&store, stored);
+        let places = locate_value(&store, stored);
         assert!(!places.is_empty(), "{} is missing from n2's data files", stored.key);
         for (at, codec, length) in places {
             let as_it_was = length == stored.value.len() && store[at..][..length] == stored.value;
@@ -150,22 +150,23 @@ fn values_come_back_as_they_were_put_and_take_less_room() {
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for stored in &all {
         let copies = ["n1", "n2", "n3"]
-            .map(|on| cluster.copy_in(stored.keyspace, 0, on, stored.key.as_bytes()));
+            .map(|on| cluster.read_copy_in(stored.keyspace, 0, on, stored.key.as_bytes()));
         assert!(copies.iter().all(|copy| copy.copies[0].value == stored.value), "{}", stored.key);
         assert!(copies.iter().all(|copy| copy.digest == copies[0].digest), "{}", stored.key);
     }
 }
 
 #[test]
-fn a_bit_flipped_in_a_compressed_value_is_never_served_and_a_scrub_heals_it() {
+fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
     let mut cluster = start();
     let all = fill(&cluster);
-    let compressed: Vec<&Stored> = all.iter().filter(|stored| stored.codec.is_some()).collect();
+    let compressed: Vec<&StoredValue> =
+        all.iter().filter(|stored| stored.codec.is_some()).collect();
     assert!(cluster.nodes[1].stop().success());
-    for path in files(&cluster.nodes[1].data_dir) {
+    for path in record_files(&cluster.nodes[1].data_dir) {
         let bytes = std::fs::read(&path).unwrap();
         let file = File::options().write(true).open(&path).unwrap();
-        for (at, _, length) in compressed.iter().flat_map(|stored| places(&bytes, stored)) {
+        for (at, _, length) in compressed.iter().flat_map(|stored| locate_value(&bytes, stored)) {
             let at = at + length / 2;
             file.write_all_at(&[bytes[at] ^ 4], at as u64).unwrap();
         }
@@ -175,9 +176,9 @@ fn a_bit_flipped_in_a_compressed_value_is_never_served_and_a_scrub_heals_it() {
     for stored in &compressed[..2] {
         assert!(get(&cluster, 1, stored) == stored.value, "{}", stored.key);
     }
-    ok(cluster.kvctl_via(0, &["scrub", "start"]));
+    run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
     eventually("the scrubs to finish and repair all corrupt records", || {
-        let status = ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
+        let status = run_ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
         let nodes = status["data"].as_array().unwrap();
         nodes.iter().all(|node| node["state"] == "done").then(|| {
@@ -191,14 +192,14 @@ fn a_bit_flipped_in_a_compressed_value_is_never_served_and_a_scrub_heals_it() {
     for stored in &all {
         eventually("n2's copy to match n1's", || {
             let [one, two] = ["n1", "n2"]
-                .map(|on| cluster.copy_in(stored.keyspace, 0, on, stored.key.as_bytes()));
+                .map(|on| cluster.read_copy_in(stored.keyspace, 0, on, stored.key.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
         });
     }
 }
 
 #[test]
-fn replies_are_bounded_by_what_they_show_not_by_what_is_stored() {
+fn response_size_limits_apply_to_uncompressed_values() {
     let cluster = start();
     let client = cluster.client(0);
     let put = |key: &str, bytes: usize| PutRequest {
@@ -240,13 +241,13 @@ fn replies_are_bounded_by_what_they_show_not_by_what_is_stored() {
 }
 
 #[test]
-fn a_keyspace_says_what_it_compresses_with() {
+fn keyspace_reports_its_compression_codec() {
     let cluster = start();
     for (codec, _) in KEYSPACES {
-        let shown = ok(cluster.kvctl_via(2, &["keyspaces", "show", codec, "-o", "json"]));
+        let shown = run_ok(cluster.kvctl_via(2, &["keyspaces", "show", codec, "-o", "json"]));
         let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
         assert_eq!(shown["data"]["compression"], codec);
     }
-    let listed = text(&ok(cluster.kvctl(&["keyspaces", "list"])));
+    let listed = text(&run_ok(cluster.kvctl(&["keyspaces", "list"])));
     assert!(listed.lines().next().unwrap().contains("  COMPRESSION  "), "{listed}");
 }

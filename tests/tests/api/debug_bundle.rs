@@ -2,17 +2,17 @@
 
 use serde_json::Value;
 use std::fs;
-use tests::process::{Cluster, ok};
+use tests::process::{Cluster, run_ok};
 
 #[test]
-fn what_is_gathered_goes_by_the_profile_that_was_typed() {
+fn bundle_uses_the_profile_given_on_the_command_line() {
     let cluster = Cluster::start(3);
     let folder = cluster.dir().join(".config/kvctl");
     fs::create_dir_all(&folder).unwrap();
     let profiles =
         "profile = 'other'\n[profiles.other]\ncluster_id = 'ffffffff'\n[profiles.this]\n";
     fs::write(folder.join("config.toml"), profiles).unwrap();
-    let bundle = ok(cluster.kvctl(&["--profile", "this", "debug", "bundle"]));
+    let bundle = run_ok(cluster.kvctl(&["--profile", "this", "debug", "bundle"]));
     let bundle: Value = serde_json::from_slice(&bundle).unwrap();
     let answers = bundle["data"]["answers"].as_array().unwrap();
     assert!(answers.len() > 16, "{bundle}");

@@ -3,9 +3,9 @@
 use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tests::eventually;
-use tests::http::ask;
+use tests::http::send_request;
 use tests::net;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 
 /// Settings for frequent anti-entropy rounds and prompt collection of expired values.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "1s"), ("KVD_GC_AFTER", "1s")];
@@ -15,11 +15,11 @@ fn start() -> Cluster {
     Cluster::start_with(3, |node| node.env.extend(settings()))
 }
 
-fn exit_of_get(cluster: &Cluster, via: usize, key: &str) -> Option<i32> {
+fn get_exit_code(cluster: &Cluster, via: usize, key: &str) -> Option<i32> {
     run(cluster.kvctl_via(via, &["get", key, "--r", "1"])).status.code()
 }
 
-fn records(cluster: &Cluster) -> Option<u64> {
+fn total_records(cluster: &Cluster) -> Option<u64> {
     let client = cluster.client(0);
     let ask = GetClusterRequest { ask: true, ..Default::default() };
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).ok()?;
@@ -27,56 +27,66 @@ fn records(cluster: &Cluster) -> Option<u64> {
 }
 
 #[test]
-fn what_an_expired_value_replaced_does_not_come_back_through_a_node_that_was_away() {
+fn stale_replica_does_not_resurrect_value_replaced_by_an_expired_one() {
     let mut cluster = start();
-    ok(cluster.kvctl(&["put", "session", "old"]));
-    eventually("all replicas to store the old value", || (records(&cluster)? == 3).then_some(()));
+    run_ok(cluster.kvctl(&["put", "session", "old"]));
+    eventually("all replicas to store the old value", || {
+        (total_records(&cluster)? == 3).then_some(())
+    });
     cluster.nodes[2].kill();
-    ok(cluster.kvctl(&["put", "session", "new", "--ttl", "2s"]));
-    assert_eq!(text(&ok(cluster.kvctl(&["get", "session"]))), "new");
+    run_ok(cluster.kvctl(&["put", "session", "new", "--ttl", "2s"]));
+    assert_eq!(text(&run_ok(cluster.kvctl(&["get", "session"]))), "new");
     let gone =
-        |cluster: &Cluster, via| (exit_of_get(cluster, via, "session") == Some(3)).then_some(());
+        |cluster: &Cluster, via| (get_exit_code(cluster, via, "session") == Some(3)).then_some(());
     eventually("the new value to expire", || gone(&cluster, 0));
     cluster.nodes[2].start();
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     eventually("the restarted node to drop the old value", || gone(&cluster, 2));
     eventually("all records to be collected", || {
-        ok(cluster.kvctl(&["gc", "run"]));
-        (records(&cluster)? == 0).then_some(())
+        run_ok(cluster.kvctl(&["gc", "run"]));
+        (total_records(&cluster)? == 0).then_some(())
     });
     assert!((0..3).all(|via| gone(&cluster, via).is_some()));
 }
 
 #[test]
-fn what_is_dumped_and_loaded_expires_when_it_would_have() {
+fn dump_and_load_preserve_expiry_times() {
     let cluster = start();
-    ok(cluster.kvctl(&["put", "long", "v", "--ttl", "1h"]));
-    ok(cluster.kvctl(&["put", "short", "v", "--ttl", "2s"]));
-    let dump = ok(cluster.kvctl(&["dump"]));
+    run_ok(cluster.kvctl(&["put", "long", "v", "--ttl", "1h"]));
+    run_ok(cluster.kvctl(&["put", "short", "v", "--ttl", "2s"]));
+    let dump = run_ok(cluster.kvctl(&["dump"]));
     assert_eq!(text(&dump).matches("expires_at_ms").count(), 2, "{}", text(&dump));
     eventually("the short-lived value to expire", || {
-        (exit_of_get(&cluster, 0, "short") == Some(3)).then_some(())
+        (get_exit_code(&cluster, 0, "short") == Some(3)).then_some(())
     });
-    ok(cluster.kvctl(&["keyspaces", "create", "copy"]));
-    ok(cluster.kvctl(&["load", "-", "-k", "copy"]).stdin(&dump[..]));
-    let shown = text(&ok(cluster.kvctl(&["get", "long", "-k", "copy", "-o", "json"])));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "copy"]));
+    run_ok(cluster.kvctl(&["load", "-", "-k", "copy"]).stdin(&dump[..]));
+    let shown = text(&run_ok(cluster.kvctl(&["get", "long", "-k", "copy", "-o", "json"])));
     assert!(shown.contains("expires_at"), "{shown}");
     assert_eq!(run(cluster.kvctl(&["get", "short", "-k", "copy"])).status.code(), Some(3));
 }
 
 #[test]
-fn a_ttl_comes_from_the_put_or_else_from_the_keyspace() {
+fn ttl_of_a_put_overrides_the_keyspace_default() {
     let cluster = start();
-    ok(cluster.kvctl(&["keyspaces", "create", "codes", "--ttl", "1h", "--conflicts", "newest"]));
+    run_ok(cluster.kvctl(&[
+        "keyspaces",
+        "create",
+        "codes",
+        "--ttl",
+        "1h",
+        "--conflicts",
+        "newest",
+    ]));
     let expires = |key: &str| {
         let (address, path) = (&cluster.nodes[1].address, format!("/v1/kv/codes/{key}"));
-        let answer = ask(address, ("GET", &path), &[], b"");
+        let answer = send_request(address, ("GET", &path), &[], b"");
         assert_eq!(answer.status, 200);
         !answer.header("kvd-expires-at-ms").is_empty()
     };
     let put = |key: &str, headers: &[(&str, &str)]| {
         let (address, path) = (&cluster.nodes[0].address, format!("/v1/kv/codes/{key}"));
-        ask(address, ("PUT", &path), headers, b"v").status
+        send_request(address, ("PUT", &path), headers, b"v").status
     };
     assert_eq!((put("a", &[]), put("b", &[("kvd-ttl", "0")])), (204, 204));
     assert_eq!((expires("a"), expires("b")), (true, false));
@@ -87,13 +97,13 @@ fn a_ttl_comes_from_the_put_or_else_from_the_keyspace() {
 }
 
 #[test]
-fn a_value_that_is_touched_lives_on_and_gives_way_to_what_is_put_meanwhile() {
+fn touch_extends_expiry_and_a_later_put_replaces_the_value() {
     let cluster = start();
-    ok(cluster.kvctl(&["keyspaces", "create", "sessions", "--conflicts", "newest"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "sessions", "--conflicts", "newest"]));
     for keyspace in ["default", "sessions"] {
         let path = format!("/v1/kv/{keyspace}/session");
         let http = |method, headers: &[(&str, &str)], value: &[u8]| {
-            ask(&cluster.nodes[1].address, (method, &path), headers, value)
+            send_request(&cluster.nodes[1].address, (method, &path), headers, value)
         };
         assert_eq!(http("PATCH", &[("kvd-ttl", "1h")], b"").json()["code"], "KEY_UNKNOWN");
         assert_eq!(http("PUT", &[("kvd-ttl", "2s")], b"v").status, 204);
@@ -110,10 +120,10 @@ fn a_value_that_is_touched_lives_on_and_gives_way_to_what_is_put_meanwhile() {
 }
 
 #[test]
-fn with_a_longest_ttl_what_expired_goes_at_any_rate_though_a_node_is_away() {
+fn expired_values_are_removed_under_max_ttl_while_a_node_is_down() {
     let mut cluster = start();
     let create = ["keyspaces", "create", "sessions", "--ttl-max", "2s", "--conflicts", "newest"];
-    ok(cluster.kvctl(&create));
+    run_ok(cluster.kvctl(&create));
     for refused in ["0", "3s"] {
         let put = ["put", "-k", "sessions", "--blind", "a", "v", "--ttl", refused];
         let output = run(cluster.kvctl(&put));
@@ -124,7 +134,7 @@ fn with_a_longest_ttl_what_expired_goes_at_any_rate_though_a_node_is_away() {
     let rows: String = (0..5000).map(|number| format!("session-{number},v\n")).collect();
     let table = format!("key,value\n{rows}");
     let load = ["load", "-", "-k", "sessions", "--key", "key", "--value", "value"];
-    ok(cluster.kvctl(&load).stdin(table.as_bytes()));
+    run_ok(cluster.kvctl(&load).stdin(table.as_bytes()));
     eventually("both live nodes to remove all expired records", || {
         let client = cluster.client(0);
         let view = cluster
@@ -139,16 +149,16 @@ fn with_a_longest_ttl_what_expired_goes_at_any_rate_though_a_node_is_away() {
 }
 
 #[test]
-fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
+fn removing_an_expired_value_keeps_a_later_tombstone() {
     // Anti-entropy would cause checkpoints, and so keep the expiry index current.
     let settings = [("KVD_REPAIR_EVERY", "off"), ("KVD_GC_AFTER", "1s")];
     let settings = || settings.map(|(name, value)| (name, value.to_owned()));
     let mut cluster = Cluster::start_with(3, |node| node.env.extend(settings()));
-    ok(cluster.kvctl(&["keyspaces", "create", "s", "--ttl-max", "4s", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "s", "--ttl-max", "4s", "--mode", "strict"]));
     let address = cluster.nodes[0].address.clone();
     let write = |method, key: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
-        let answer = ask(&address, (method, &format!("/v1/kv/s/{key}")), headers, body);
+        let answer = send_request(&address, (method, &format!("/v1/kv/s/{key}")), headers, body);
         assert_eq!(answer.status, 204, "{}", text(&answer.body));
     };
     // The marker expires last: once it has been removed, the other two have been considered.
@@ -156,7 +166,7 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
         write("PUT", key, &[("kvd-ttl", "100ms")]);
     }
     eventually("the values to expire", || {
-        (ask(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
+        (send_request(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
     });
     // `gc run` exits with 12 while a layout transition is in progress or a node is not yet
     // connected.
@@ -174,7 +184,7 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     write("DELETE", "replaced", &[]);
     write("DELETE", "sibling", &[("kvd-context", &only_the_sibling)]);
     for node in ["n1", "n2"] {
-        let copy = |key: &str| cluster.copy_in("s", 0, node, key.as_bytes());
+        let copy = |key: &str| cluster.read_copy_in("s", 0, node, key.as_bytes());
         eventually("the marker to be removed", || (!copy("marker").present).then_some(()));
         // n3 missed the deletes, so only these tombstones prevent its values from being
         // resurrected.
@@ -185,25 +195,26 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     cluster.nodes[2].start();
     eventually("the tombstones to be collected", || {
         run_gc(&cluster)?;
-        (records(&cluster)? == 0).then_some(())
+        (total_records(&cluster)? == 0).then_some(())
     });
 }
 
 /// Sends a request for `path`, which starts with the keyspace, and returns the status.
 fn status(cluster: &Cluster, via: usize, request: (&str, &str), ttl: &str, body: &[u8]) -> u16 {
     let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
-    ask(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
+    send_request(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
 }
 
 #[test(needs(NETWORK))]
 fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value() {
-    net::within(|net| {
+    net::with_private_network(|net| {
         let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));
         let cluster = net.cluster_with(3, |node| node.env.extend(settings()));
         let create = ["keyspaces", "create", "--ttl-max", "4s", "--mode", "strict"];
-        ok(cluster.kvctl(&[&create[..], &["s"]].concat()));
-        ok(cluster.kvctl(&[&create[..], &["marks", "--n", "1"]].concat()));
-        let stored_on_n3 = |keyspace, key: &str| cluster.copy_in(keyspace, 2, "n3", key.as_bytes());
+        run_ok(cluster.kvctl(&[&create[..], &["s"]].concat()));
+        run_ok(cluster.kvctl(&[&create[..], &["marks", "--n", "1"]].concat()));
+        let stored_on_n3 =
+            |keyspace, key: &str| cluster.read_copy_in(keyspace, 2, "n3", key.as_bytes());
         let marker = (0..).map(|number| format!("m{number}")).find(|key| {
             assert_eq!(status(&cluster, 2, ("PUT", &format!("marks/{key}")), "4s", b"v"), 204);
             stored_on_n3("marks", key).present
@@ -214,7 +225,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
         }
 
         let n3 = &cluster.nodes[2].address;
-        let read = ask(n3, ("GET", "/v1/kv/s/replaced"), &[], b"");
+        let read = send_request(n3, ("GET", "/v1/kv/s/replaced"), &[], b"");
         net.split(&[0, 1], &[2]);
         std::thread::scope(|scope| {
             let faults = scope.spawn(|| {
@@ -222,7 +233,10 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
                 cluster.wait_until_up(2, &["n3"]);
                 let context = read.header("kvd-context");
                 let headers = [("kvd-context", context), ("kvd-ttl", "1s")];
-                assert_eq!(ask(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status, 204);
+                assert_eq!(
+                    send_request(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status,
+                    204
+                );
                 // The marker has one replica and expires last. Once it is removed, n3 has had the
                 // opportunity to remove the other two keys unilaterally.
                 let path = format!("marks/{marker}");
@@ -235,7 +249,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
                 });
                 for target in ["n1", "n2"] {
                     let drop = ["hints", "drop", "--for", target, "--node", "n3", "--yes"];
-                    ok(cluster.kvctl_via(2, &drop));
+                    run_ok(cluster.kvctl_via(2, &drop));
                 }
             });
             eventually("the partition to outlast the maximum TTL", || {
@@ -253,14 +267,14 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
             status(&cluster, 0, ("PATCH", "s/extended"), "4s", b"");
             let get = |key| {
                 let path = format!("/v1/kv/s/{key}?r=3&timeout=300ms");
-                let answer = ask(&cluster.nodes[0].address, ("GET", &path), &[], b"");
+                let answer = send_request(&cluster.nodes[0].address, ("GET", &path), &[], b"");
                 (answer.status < 500).then(|| (answer.status, text(&answer.body)))
             };
             Some((get("replaced")?, get("extended")?))
         });
         assert_eq!(replaced.0, 404, "the replaced value was resurrected: {}", replaced.1);
         assert_eq!(extended, (200, "old".to_owned()));
-        eventually("every record to be removed", || (records(&cluster)? == 0).then_some(()));
+        eventually("every record to be removed", || (total_records(&cluster)? == 0).then_some(()));
     });
 }
 
@@ -269,7 +283,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
     const TOUCHES: u64 = 100;
     const VALUE_BYTES: u64 = 1 << 20;
     // In a private network, the loopback interface carries only this cluster's traffic.
-    net::within(|net| {
+    net::with_private_network(|net| {
         let mut cluster =
             net.cluster_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
         let value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at % 251) as u8).collect();
@@ -299,12 +313,12 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
         assert_eq!(status(&cluster, 0, ("PUT", "default/missed"), "1h", &value), 204);
         for position in 0..2 {
             let node = format!("n{}", position + 1);
-            ok(cluster.kvctl(&["hints", "pause", "--node", &node]));
+            run_ok(cluster.kvctl(&["hints", "pause", "--node", &node]));
         }
         cluster.nodes[2].start();
         (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
         for key in ["k", "missed"] {
-            let copy = |node| cluster.copy_in("default", 0, node, key.as_bytes());
+            let copy = |node| cluster.read_copy_in("default", 0, node, key.as_bytes());
             eventually("the touch to reach n3", || {
                 let path = format!("default/{key}");
                 assert_eq!(status(&cluster, 0, ("PATCH", &path), "3h", b""), 204);

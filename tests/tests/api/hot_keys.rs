@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 use tests::topology::json;
 
 /// Returns the test keys, most of which belong to one key group.
@@ -18,7 +18,7 @@ fn keys() -> Vec<Bytes> {
 
 fn put_all(cluster: &Cluster) {
     let n = cluster.nodes.len().to_string();
-    ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--n", &n]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--n", &n]));
     let put = |key| PutRequest { keyspace: "events".into(), key, ..PutRequest::default() };
     let request = PutManyRequest { puts: keys().into_iter().map(put).collect(), timeout_ms: 0 };
     let client = cluster.client(0);
@@ -34,7 +34,7 @@ async fn read_until(client: &Client, is_over: &AtomicBool) {
 }
 
 /// Runs `check` while clients read the test keys.
-fn under_load(cluster: &Cluster, look: impl FnOnce()) {
+fn under_load(cluster: &Cluster, check: impl FnOnce()) {
     let (is_over, dial, address) =
         (AtomicBool::new(false), cluster.dial(), [cluster.nodes[0].address.clone()]);
     std::thread::scope(|scope| {
@@ -47,22 +47,22 @@ fn under_load(cluster: &Cluster, look: impl FnOnce()) {
                 futures_util::future::join_all(clients).await;
             });
         });
-        let _stops = Stops(&is_over);
-        look();
+        let _stops = StopOnDrop(&is_over);
+        check();
     });
 }
 
 /// Stops the clients when dropped, even if the test panics.
-struct Stops<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn a_group_that_takes_most_requests_is_first_on_each_of_its_nodes() {
+fn busiest_key_group_is_listed_first() {
     let cluster = Cluster::start(3);
     let nothing = eventually("every node to report its hot keys", || {
         let hot = run(cluster.kvctl(&["hot", "-o", "json"]));
@@ -72,31 +72,32 @@ fn a_group_that_takes_most_requests_is_first_on_each_of_its_nodes() {
     put_all(&cluster);
     under_load(&cluster, || {
         eventually("ann/ to be the hottest", || {
-            let hot = json(&ok(cluster.kvctl(&["hot", "--node", "n1", "-o", "json"])));
+            let hot = json(&run_ok(cluster.kvctl(&["hot", "--node", "n1", "-o", "json"])));
             let first = hot["data"][0].clone();
             let share = first["share_ratio"].as_f64()?;
             let is_it = first["group"] == "ann/" && first["keyspace"] == "events";
             (is_it && (0.6..0.9).contains(&share)).then_some(())
         });
     });
-    let table = text(&ok(cluster.kvctl(&["hot"])));
+    let table = text(&run_ok(cluster.kvctl(&["hot"])));
     assert!(table.lines().any(|line| line.contains("events") && line.contains("ann/")), "{table}");
 }
 
 #[test(needs(TASKSET))]
-fn a_node_that_is_busy_with_one_group_is_warned_of() {
+fn status_warns_about_a_node_saturated_by_one_key_group() {
     let cluster = Cluster::start(1);
     // Pin the node to one CPU, so that a single client saturates it.
     let pid = cluster.nodes[0].pid().to_string();
     let pinned = Command::new("taskset").args(["-acp", "0", &pid]).output().unwrap();
     assert!(pinned.status.success(), "{}", text(&pinned.stderr));
     put_all(&cluster);
-    let verdict = || json(&ok(cluster.kvctl(&["status", "-o", "json"])))["data"]["verdict"].clone();
-    let is_told = || verdict().to_string().contains("n1 has a hot group in events");
-    assert!(!is_told());
+    let verdict =
+        || json(&run_ok(cluster.kvctl(&["status", "-o", "json"])))["data"]["verdict"].clone();
+    let has_warning = || verdict().to_string().contains("n1 has a hot group in events");
+    assert!(!has_warning());
     under_load(&cluster, || {
-        eventually("a warning", || is_told().then_some(()));
+        eventually("a warning", || has_warning().then_some(()));
         assert_eq!(verdict()["next"], "kvctl hot");
     });
-    eventually("the warning to clear", || (!is_told()).then_some(()));
+    eventually("the warning to clear", || (!has_warning()).then_some(()));
 }

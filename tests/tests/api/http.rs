@@ -7,12 +7,18 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::sync::Arc;
 use tests::eventually;
-use tests::http::{Answer, ask, ask_by, connect, say};
-use tests::process::{Cluster, Node, client_files, ok};
+use tests::http::{HttpResponse, connect, send_raw, send_request, send_request_on};
+use tests::process::{Cluster, Node, client_files, run_ok};
 
 /// Sends a request, and checks the response against the OpenAPI description.
-fn http(node: &Node, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-    let answer = ask(&node.address, (method, path), headers, body);
+fn checked_request(
+    node: &Node,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> HttpResponse {
+    let answer = send_request(&node.address, (method, path), headers, body);
     let contract: Value =
         serde_json::from_str(include_str!("../../../kvd/src/api/http/openapi.json")).unwrap();
     let path = path.split('?').next().unwrap();
@@ -35,18 +41,18 @@ fn http(node: &Node, method: &str, path: &str, headers: &[(&str, &str)], body: &
     answer
 }
 
-fn get(node: &Node, path: &str) -> Answer {
-    http(node, "GET", path, &[], b"")
+fn get(node: &Node, path: &str) -> HttpResponse {
+    checked_request(node, "GET", path, &[], b"")
 }
 
-fn put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> Answer {
-    let answer = http(node, "PUT", path, headers, value);
+fn put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> HttpResponse {
+    let answer = checked_request(node, "PUT", path, headers, value);
     assert_eq!(answer.status, 204, "{answer:?}");
     answer
 }
 
 #[test]
-fn an_application_does_everything_over_http() {
+fn put_get_conflict_resolution_and_delete_work_over_http() {
     let cluster = Cluster::start(3);
     let [a, b, c] = &cluster.nodes[..] else { panic!("expected three nodes") };
     let path = "/v1/kv/default/user%2F1";
@@ -56,8 +62,8 @@ fn an_application_does_everything_over_http() {
     put(a, path, &[], &value);
     let found = get(b, path);
     assert_eq!((found.status, found.body == value), (200, true));
-    assert_eq!(ok(cluster.kvctl(&["get", "user/1"])), value, "gRPC returns the same value");
-    let head = http(c, "HEAD", path, &[], b"");
+    assert_eq!(run_ok(cluster.kvctl(&["get", "user/1"])), value, "gRPC returns the same value");
+    let head = checked_request(c, "HEAD", path, &[], b"");
     assert_eq!((head.status, head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), "100000");
 
@@ -78,17 +84,18 @@ fn an_application_does_everything_over_http() {
     put(a, path, &[("kvd-context", several.header("kvd-context"))], b"both");
     assert_eq!(get(c, path).body, b"both");
 
-    assert_eq!(http(b, "DELETE", path, &[], b"").status, 204);
+    assert_eq!(checked_request(b, "DELETE", path, &[], b"").status, 204);
     assert_eq!(get(a, path).status, 404);
-    assert_eq!(http(b, "DELETE", "/v1/kv/default/never", &[], b"").status, 204);
+    assert_eq!(checked_request(b, "DELETE", "/v1/kv/default/never", &[], b"").status, 204);
 }
 
 #[test]
-fn many_keys_are_put_and_read_in_one_request_each_with_its_outcome() {
+fn batch_request_returns_an_outcome_per_key() {
     let cluster = Cluster::start(3);
     let [a, b, _] = &cluster.nodes[..] else { panic!("expected three nodes") };
-    let post = |node, body: &str| http(node, "POST", "/v1/kv/default", &[], body.as_bytes());
-    let lines = |answer: Answer| -> Vec<Value> {
+    let post =
+        |node, body: &str| checked_request(node, "POST", "/v1/kv/default", &[], body.as_bytes());
+    let lines = |answer: HttpResponse| -> Vec<Value> {
         assert_eq!(answer.status, 200, "{answer:?}");
         let text = String::from_utf8(answer.body).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -98,11 +105,11 @@ fn many_keys_are_put_and_read_in_one_request_each_with_its_outcome() {
         {\"key\":\"\",\"value\":\"nobody\"}{\"key\":\"u/1\"}{\"key\":\"u/3\"}";
     let answer = post(a, body);
     assert_eq!(answer.header("kvd-failed"), "1");
-    let said = lines(answer);
-    assert!(said[0]["context"].as_str().unwrap().starts_with("kvc1."));
-    assert_eq!(said[2]["error"]["code"], "KEY_INVALID");
-    assert_eq!(said[3]["values"][0]["value"], "Ann", "a get sees the puts before it");
-    assert_eq!(said[4]["values"], json!([]));
+    let results = lines(answer);
+    assert!(results[0]["context"].as_str().unwrap().starts_with("kvc1."));
+    assert_eq!(results[2]["error"]["code"], "KEY_INVALID");
+    assert_eq!(results[3]["values"][0]["value"], "Ann", "a get sees the puts before it");
+    assert_eq!(results[4]["values"], json!([]));
     // A put without a context replaces the values that a get would return.
     lines(post(b, "{\"key\":\"u/1\",\"value\":\"Anna\"}{\"key\":\"u/2\",\"value\":\"Bobby\"}"));
     for (key, value) in [("u/1", "Anna"), ("u/2", "Bobby")] {
@@ -147,20 +154,26 @@ fn a_keyspace_is_listed_page_by_page() {
 }
 
 #[test]
-fn a_put_without_a_context_replaces_what_can_be_reached() {
+fn put_without_a_context_replaces_values_on_reachable_replicas() {
     let mut cluster = Cluster::start(3);
     let path = "/v1/kv/default/k";
     put(&cluster.nodes[0], path, &[], b"old");
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     for number in 0..3 {
-        let answer = http(&cluster.nodes[0], "PUT", &format!("{path}?w=1"), &[], &[b'0' + number]);
+        let answer = checked_request(
+            &cluster.nodes[0],
+            "PUT",
+            &format!("{path}?w=1"),
+            &[],
+            &[b'0' + number],
+        );
         assert_eq!(answer.status, 204, "{answer:?}");
     }
     let alone = get(&cluster.nodes[0], &format!("{path}?r=1"));
     assert_eq!((alone.status, alone.body), (200, b"2".to_vec()));
     let strict = format!("{path}?w=1&strict=true");
-    let refused = http(&cluster.nodes[0], "PUT", &strict, &[], b"x");
+    let refused = checked_request(&cluster.nodes[0], "PUT", &strict, &[], b"x");
     assert_eq!((refused.status, &refused.json()["outcome"]), (503, &json!("not_applied")));
     cluster.nodes[1].start();
     cluster.nodes[2].start();
@@ -171,7 +184,7 @@ fn a_put_without_a_context_replaces_what_can_be_reached() {
 }
 
 #[test]
-fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
+fn unknown_outcome_returns_headers_for_an_idempotent_retry() {
     let cluster = Cluster::start(3);
     let path = "/v1/kv/default/k";
     put(&cluster.nodes[0], path, &[], b"old");
@@ -183,7 +196,7 @@ fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
     let seen = get(&cluster.nodes[0], &format!("{path}?r=1"));
     let headers = [("kvd-context", seen.header("kvd-context"))];
     let asked = format!("{path}?timeout=1s&w=3&strict=true");
-    let doubtful = http(&cluster.nodes[0], "PUT", &asked, &headers, b"new");
+    let doubtful = checked_request(&cluster.nodes[0], "PUT", &asked, &headers, b"new");
     for node in &cluster.nodes[1..] {
         node.signal(Signal::CONT);
     }
@@ -191,7 +204,7 @@ fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
     let headers = ["kvd-context", "kvd-request-id"].map(|name| (name, doubtful.header(name)));
     assert_eq!(headers[1].1.len(), 32);
     eventually("the retry to succeed", || {
-        let answer = http(&cluster.nodes[1], "PUT", path, &headers, b"new");
+        let answer = checked_request(&cluster.nodes[1], "PUT", path, &headers, b"new");
         (answer.status == 204).then_some(())
     });
     let found = get(&cluster.nodes[2], path);
@@ -199,12 +212,12 @@ fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_in_words_and_stores_nothing() {
+fn invalid_requests_are_rejected_with_a_reason_and_store_nothing() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let long_key = format!("/v1/kv/default/{}", "k".repeat(5000));
     let large = vec![0; 9 * 1024 * 1024];
-    for (method, path, headers, body, status, says) in [
+    for (method, path, headers, body, status, expected_text) in [
         ("GET", "/v1/kv/default/%4", &[][..], &b""[..], 400, "percent"),
         ("GET", "/v1/kv/default/k?R=1", &[], b"", 400, "the supported parameters are r, timeout"),
         ("GET", "/v1/kv/default/k?r=9", &[], b"", 400, "QUORUM_INVALID"),
@@ -219,18 +232,18 @@ fn what_is_wrong_is_refused_in_words_and_stores_nothing() {
         ("PUT", "/v1/kv/default/k", &[], &large, 413, "VALUE_TOO_LARGE"),
         ("GET", "/v1/kv/default?after=%21", &[], b"", 400, "Kvd-Next"),
     ] {
-        let answer = http(node, method, path, headers, body);
+        let answer = checked_request(node, method, path, headers, body);
         let text = String::from_utf8_lossy(&answer.body);
         assert_eq!(answer.status, status, "{method} {path}: {text}");
-        assert!(text.contains(says), "{method} {path}: {text}");
+        assert!(text.contains(expected_text), "{method} {path}: {text}");
     }
     for (method, path, status) in
         [("TRACE", "/v1/kv/default/k", 405), ("PUT", "/healthz", 405), ("GET", "/nothing", 404)]
     {
-        assert_eq!(ask(&node.address, (method, path), &[], b"").status, status, "{path}");
+        assert_eq!(send_request(&node.address, (method, path), &[], b"").status, status, "{path}");
     }
 
-    let raw = |bytes: &[u8]| say(&mut connect(&node.address), bytes, false).status;
+    let raw = |bytes: &[u8]| send_raw(&mut connect(&node.address), bytes, false).status;
     let head = "PUT /v1/kv/default/k HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\n";
     let two = format!("{head}content-length: 1\r\ncontent-length: 2\r\n\r\nvv");
     assert_eq!(raw(two.as_bytes()), 400);
@@ -248,14 +261,14 @@ fn what_is_wrong_is_refused_in_words_and_stores_nothing() {
 }
 
 #[test]
-fn probes_tell_whether_a_node_runs_and_whether_it_serves() {
+fn probes_report_liveness_and_readiness() {
     let blank = Cluster::blank(2);
     assert_eq!(get(&blank.nodes[0], "/healthz").status, 200);
     assert_eq!(get(&blank.nodes[0], "/readyz").json()["code"], "BLANK");
     let cluster = blank.init();
     let node = &cluster.nodes[0];
     assert_eq!(get(node, "/readyz").status, 200);
-    ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
     let ready = get(node, "/readyz");
     assert_eq!((ready.status, &ready.json()["code"]), (503, &json!("DRAINING")));
     assert_eq!(get(node, "/healthz").status, 200);
@@ -263,12 +276,12 @@ fn probes_tell_whether_a_node_runs_and_whether_it_serves() {
 }
 
 #[test]
-fn http_is_spoken_over_tls_too_and_certificates_say_who_may_what() {
+fn https_requests_are_authorized_by_client_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
     std::fs::write(&access, "admin = { \"*\" = \"admin\" }").unwrap();
     let path = access.display().to_string();
-    let cluster = Cluster::secured_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
+    let cluster = Cluster::start_tls_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
     let node = &cluster.nodes[0];
     let admin = client_files(&cluster.dir().join("certs"), "admin");
     let ca = admin.ca.unwrap();
@@ -281,7 +294,7 @@ fn http_is_spoken_over_tls_too_and_certificates_say_who_may_what() {
         let name = ServerName::try_from("localhost").unwrap();
         let session = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
         let mut stream = rustls::StreamOwned::new(session, connect(&node.address));
-        ask_by(&mut stream, (method, path), &[], b"").status
+        send_request_on(&mut stream, (method, path), &[], b"").status
     };
     assert_eq!(ask_as(true, "PUT", "/v1/kv/default/k"), 204);
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);
@@ -291,15 +304,21 @@ fn http_is_spoken_over_tls_too_and_certificates_say_who_may_what() {
 }
 
 /// Sends a request under `/v1/kv/` to the first node.
-fn kv(cluster: &Cluster, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
-    http(&cluster.nodes[0], method, &format!("/v1/kv/{path}"), headers, body.as_bytes())
+fn kv_request(
+    cluster: &Cluster,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> HttpResponse {
+    checked_request(&cluster.nodes[0], method, &format!("/v1/kv/{path}"), headers, body.as_bytes())
 }
 
 #[test]
 fn a_rejected_request_stores_nothing() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    let etag = kv(&cluster, "PUT", "locks/k", &[], "1").header("etag").to_owned();
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let etag = kv_request(&cluster, "PUT", "locks/k", &[], "1").header("etag").to_owned();
     let put = r#"{"key":"k","value":"2"}"#;
     let (with_get, too_many) = (format!(r#"{put}{{"key":"k"}}"#), r#"{"key":"k"}"#.repeat(1025));
     for (method, path, header, body, status) in [
@@ -315,11 +334,11 @@ fn a_rejected_request_stores_nothing() {
         ("PUT", "locks/k", Some(("kvd-tll", "1h")), "2", 400),
         ("DELETE", "locks/k", Some(("kvd-ttl", "1h")), "", 400),
     ] {
-        let response = kv(&cluster, method, path, &Vec::from_iter(header), body);
+        let response = kv_request(&cluster, method, path, &Vec::from_iter(header), body);
         assert_eq!(response.status, status, "{method} {path} {header:?}");
         assert_eq!(response.json()["outcome"], "not_applied");
         assert_eq!(
-            kv(&cluster, "GET", "locks/k", &[], "").body,
+            kv_request(&cluster, "GET", "locks/k", &[], "").body,
             b"1",
             "{method} {path} {header:?}"
         );
@@ -329,8 +348,9 @@ fn a_rejected_request_stores_nothing() {
 #[test]
 fn conditional_requests_accept_lists_wildcards_and_weak_tags() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    let send = |method, name, tags: &str| kv(&cluster, method, "locks/k", &[(name, tags)], "");
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let send =
+        |method, name, tags: &str| kv_request(&cluster, method, "locks/k", &[(name, tags)], "");
     assert_eq!(send("PUT", "if-match", "*").status, 412);
     let first = send("PUT", "if-none-match", "*").header("etag").to_owned();
     let second = send("PUT", "if-match", "*").header("etag").to_owned();
@@ -346,17 +366,17 @@ fn conditional_requests_accept_lists_wildcards_and_weak_tags() {
 #[test]
 fn a_delete_with_the_context_of_a_missing_key_keeps_later_values() {
     let cluster = Cluster::start(3);
-    let missing = kv(&cluster, "GET", "default/k", &[], "");
-    assert_eq!(kv(&cluster, "PUT", "default/k?w=3", &[], "later").status, 204);
+    let missing = kv_request(&cluster, "GET", "default/k", &[], "");
+    assert_eq!(kv_request(&cluster, "PUT", "default/k?w=3", &[], "later").status, 204);
     let context = [("kvd-context", missing.header("kvd-context"))];
-    assert_eq!(kv(&cluster, "DELETE", "default/k", &context, "").status, 204);
-    assert_eq!(kv(&cluster, "GET", "default/k", &[], "").body, b"later");
+    assert_eq!(kv_request(&cluster, "DELETE", "default/k", &context, "").status, 204);
+    assert_eq!(kv_request(&cluster, "GET", "default/k", &[], "").body, b"later");
 }
 
 #[test]
-fn the_contract_has_the_key_limit_head_and_etags() {
+fn openapi_describes_the_key_limit_head_and_etags() {
     let cluster = Cluster::blank(1);
-    let contract = http(&cluster.nodes[0], "GET", "/openapi.json", &[], b"").json();
+    let contract = checked_request(&cluster.nodes[0], "GET", "/openapi.json", &[], b"").json();
     let key = &contract["paths"]["/v1/kv/{keyspace}/{key}"];
     assert_eq!(key["parameters"][1]["schema"]["maxLength"], proto::KEY_BYTES_MAX);
     for (method, status) in [("get", "200"), ("head", "200"), ("put", "204"), ("delete", "204")] {

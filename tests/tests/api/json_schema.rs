@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
 use tests::json_schema::violations;
-use tests::process::{Cluster, Node, binary, ok, run, text};
+use tests::process::{Cluster, Node, binary, run, run_ok, text};
 use tests::topology::json;
 
 /// The commands to run, ordered so that each has something to print. A leading number is the
@@ -101,7 +101,7 @@ const COMMANDS: &str = "
     ring history
 ";
 
-const WANTED: &str = "
+const DESIRED_STATE: &str = "
     [[keyspaces]]
     name = 'default'
     r = 1
@@ -121,20 +121,20 @@ const WANTED: &str = "
 /// a bug.
 fn schema(cluster: &Cluster, name: &str) -> Value {
     let words: Vec<&str> = ["schema"].into_iter().chain(name.split(' ')).collect();
-    let mut schema = json(&ok(cluster.kvctl(&words)));
-    close(&mut schema);
+    let mut schema = json(&run_ok(cluster.kvctl(&words)));
+    forbid_additional_properties(&mut schema);
     schema
 }
 
-fn close(schema: &mut Value) {
+fn forbid_additional_properties(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
-            fields.values_mut().for_each(close);
+            fields.values_mut().for_each(forbid_additional_properties);
             if fields.get("type") == Some(&"object".into()) {
                 fields.entry("additionalProperties").or_insert(false.into());
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(close),
+        Value::Array(items) => items.iter_mut().for_each(forbid_additional_properties),
         _ => {}
     }
 }
@@ -153,20 +153,20 @@ fn check(schema: &Value, printed: &[u8], what: &str) -> usize {
 
 /// Returns the names of all commands that print JSON.
 fn commands(cluster: &Cluster) -> BTreeSet<String> {
-    let listed = json(&ok(cluster.kvctl(&["schema", "-o", "json"])));
+    let listed = json(&run_ok(cluster.kvctl(&["schema", "-o", "json"])));
     let documents = listed["data"].as_array().unwrap();
     let commands = documents.iter().flat_map(|it| it["commands"].as_array().unwrap());
     commands.map(|command| command.as_str().unwrap().to_owned()).collect()
 }
 
 #[test(long)]
-fn every_command_prints_what_its_schema_says() {
+fn every_command_output_matches_its_schema() {
     let cluster = Cluster::blank(3);
     let mut blank = ["n4", "n5"].map(|name| Node::new(cluster.dir(), name));
     blank.iter_mut().for_each(Node::start);
     let file = |name: &str| cluster.dir().join(name).display().to_string();
     fs::write(file("bad.jsonl"), "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\"}\n").unwrap();
-    fs::write(file("wanted.toml"), WANTED).unwrap();
+    fs::write(file("wanted.toml"), DESIRED_STATE).unwrap();
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
     let init = format!("cluster init --name test --yes {}", members.join(" "));
@@ -190,7 +190,7 @@ fn every_command_prints_what_its_schema_says() {
         let typed: Vec<String> = command.split(' ').map(typed).collect();
         let name = all.iter().filter(|name| format!("{command} ").starts_with(&format!("{name} ")));
         let name = name.max_by_key(|name| name.len()).unwrap();
-        let output = run(cluster.kvctl(&["-o", "json"]).args_of(&typed));
+        let output = run(cluster.kvctl(&["-o", "json"]).with_args(&typed));
         let error = text(&output.stderr);
         assert_eq!(output.status.code(), Some(exit), "{line}: {error}");
         let printed = check(&schema(&cluster, name), &output.stdout, line);
@@ -204,9 +204,9 @@ fn every_command_prints_what_its_schema_says() {
 }
 
 #[test(needs(SCRIPT))]
-fn edit_prints_what_its_schema_says() {
+fn edit_output_matches_its_schema() {
     let cluster = Cluster::start(1);
-    ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
+    run_ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
     let edit = format!("{} edit brief -o json", binary("kvctl").display());
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &edit, "/dev/null"]).env("EDITOR", "echo more >");

@@ -3,8 +3,8 @@
 use proto::token::Token;
 use rustix::process::Signal;
 use tests::eventually;
-use tests::http::{Answer, ask};
-use tests::process::{Cluster, ok, run, text};
+use tests::http::{HttpResponse, send_request};
+use tests::process::{Cluster, run, run_ok, text};
 use tests::topology::json;
 
 const CREATE: [&str; 7] = ["keyspaces", "create", "events", "--group-by", "/", "--mode", "strict"];
@@ -14,26 +14,26 @@ fn load(cluster: &Cluster, via: usize, keys: impl Iterator<Item = String>, value
     let rows: String = keys.map(|key| format!("{key},{value}\n")).collect();
     let table = format!("key,value\n{rows}");
     let args = ["load", "-", "-k", "events", "--key", "key", "--value", "value"];
-    ok(cluster.kvctl_via(via, &args).stdin(table.as_bytes()));
+    run_ok(cluster.kvctl_via(via, &args).stdin(table.as_bytes()));
 }
 
 fn ls(cluster: &Cluster, via: usize, args: &[&str]) -> Vec<String> {
     let args = [&["ls", "-k", "events", "-o", "name", "--limit", "10000"], args].concat();
-    text(&ok(cluster.kvctl_via(via, &args))).lines().map(str::to_owned).collect()
+    text(&run_ok(cluster.kvctl_via(via, &args))).lines().map(str::to_owned).collect()
 }
 
 fn names(keys: impl IntoIterator<Item = u32>) -> Vec<String> {
     keys.into_iter().map(|number| format!("ann/{number:05}")).collect()
 }
 
-fn http(cluster: &Cluster, query: &str) -> Answer {
-    ask(&cluster.nodes[1].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
+fn http(cluster: &Cluster, query: &str) -> HttpResponse {
+    send_request(&cluster.nodes[1].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
 }
 
 #[test]
-fn keys_of_a_group_are_listed_in_order_whatever_part_of_it_is_asked_for() {
+fn any_range_of_a_key_group_is_listed_in_order() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, names((0..3000).rev()).into_iter(), "v");
     load(
         &cluster,
@@ -66,21 +66,22 @@ fn keys_of_a_group_are_listed_in_order_whatever_part_of_it_is_asked_for() {
     assert_eq!(found, names((0..3000).rev()));
 
     // A deleted key is not listed by any node.
-    ok(cluster.kvctl(&["delete", "-k", "events", "ann/00011"]));
+    run_ok(cluster.kvctl(&["delete", "-k", "events", "ann/00011"]));
     (0..3).for_each(|via| {
         assert_eq!(
             ls(&cluster, via, &["ann/", "--from", "00010", "--to", "00013"]),
             names([10, 12])
         );
     });
-    let located = json(&ok(cluster.kvctl(&["locate", "-k", "events", "ann/00011", "-o", "json"])));
+    let located =
+        json(&run_ok(cluster.kvctl(&["locate", "-k", "events", "ann/00011", "-o", "json"])));
     assert_eq!(located["data"]["token"], Token::of(b"ann/").to_string(), "md5sum of the group");
 }
 
 #[test]
-fn what_cannot_be_grouped_or_ordered_is_refused_with_what_to_do() {
+fn invalid_key_group_requests_are_rejected_with_a_hint() {
     let cluster = Cluster::start(1);
-    ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--n", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--n", "1"]));
     let refused = |args: &[&str]| {
         let output = run(cluster.kvctl(args));
         assert!(!output.status.success(), "{args:?}");
@@ -101,19 +102,20 @@ fn what_cannot_be_grouped_or_ordered_is_refused_with_what_to_do() {
 }
 
 fn http_status(cluster: &Cluster, query: &str) -> u16 {
-    ask(&cluster.nodes[0].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"").status
+    send_request(&cluster.nodes[0].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
+        .status
 }
 
 #[test]
-fn a_listing_never_misses_what_was_acknowledged_while_replicas_were_away() {
+fn listing_includes_writes_acknowledged_while_a_replica_was_down() {
     let mut cluster = Cluster::start_with(3, |node| {
         node.env.push(("KVD_REPAIR_EVERY", "1h".to_owned())); // so that only reads can reconcile the replicas
     });
-    ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, names(0..50).into_iter(), "old");
     cluster.nodes[2].kill();
     load(&cluster, 0, names(40..60).into_iter(), "new");
-    ok(cluster.kvctl(&["delete", "-k", "events", "ann/00000"]));
+    run_ok(cluster.kvctl(&["delete", "-k", "events", "ann/00000"]));
     // Stop one up-to-date replica, so that the quorum consists of the other one and the stale one.
     cluster.nodes[2].start();
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
@@ -126,7 +128,7 @@ fn a_listing_never_misses_what_was_acknowledged_while_replicas_were_away() {
     for via in [1, 2] {
         cluster.wait_until_up(via, &["n2", "n3"]);
         let listed =
-            json(&ok(cluster.kvctl_via(via, &["ls", "-k", "events", "ann/", "-o", "json"])));
+            json(&run_ok(cluster.kvctl_via(via, &["ls", "-k", "events", "ann/", "-o", "json"])));
         let value = |it: &serde_json::Value| {
             let value = it["values"][0]["value_b64"].as_str().unwrap();
             (
@@ -143,14 +145,14 @@ fn a_listing_never_misses_what_was_acknowledged_while_replicas_were_away() {
 }
 
 #[test]
-fn a_replica_that_lacks_a_part_of_a_large_group_gets_it() {
+fn anti_entropy_repairs_part_of_a_large_key_group() {
     let mut cluster =
         Cluster::start_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "1s".to_owned())));
-    ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, names(0..3000).into_iter(), "old");
     // Pause hinted handoff, so that only anti-entropy can deliver the writes that n3 misses.
     for node in ["n1", "n2"] {
-        ok(cluster.kvctl(&["hints", "pause", "--node", node]));
+        run_ok(cluster.kvctl(&["hints", "pause", "--node", node]));
     }
     cluster.nodes[2].kill();
     load(&cluster, 0, names(1500..1510).into_iter(), "new");
@@ -158,7 +160,7 @@ fn a_replica_that_lacks_a_part_of_a_large_group_gets_it() {
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     eventually("the copies to be equal", || {
         let copies = names([1500, 1509]).into_iter().map(|key| {
-            let copy = cluster.copy_in("events", 0, "n3", key.as_bytes());
+            let copy = cluster.read_copy_in("events", 0, "n3", key.as_bytes());
             copy.copies.first().map(|it| it.value.to_vec())
         });
         copies.into_iter().all(|value| value.as_deref() == Some(b"new")).then_some(())
@@ -168,11 +170,11 @@ fn a_replica_that_lacks_a_part_of_a_large_group_gets_it() {
 #[test]
 fn small_pages_find_the_live_keys_among_many_expired_ones() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&[&CREATE[..], &["--ttl", "1s"]].concat()));
+    run_ok(cluster.kvctl(&[&CREATE[..], &["--ttl", "1s"]].concat()));
     load(&cluster, 0, names(0..30_000).into_iter(), "v");
     let live = names([15_000, 15_001, 15_007]);
     for key in &live {
-        ok(cluster.kvctl(&["put", "-k", "events", key, "v", "--ttl", "0"]));
+        run_ok(cluster.kvctl(&["put", "-k", "events", key, "v", "--ttl", "0"]));
     }
     eventually("the other keys to expire", || (ls(&cluster, 0, &["ann/"]) == live).then_some(()));
 
@@ -202,19 +204,24 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
 
 /// The request to the paused replica times out before the failure detector suspects it.
 #[test]
-fn a_group_listing_replaces_a_frozen_replica_with_another() {
+fn group_listing_fails_over_from_a_paused_replica() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, (0..8).map(|group| format!("{group}/k")), "v");
     let address = &cluster.nodes[0].address;
     let list = |group| {
-        ask(address, ("GET", &format!("/v1/kv/events?prefix={group}/&timeout=4s")), &[], b"")
+        send_request(
+            address,
+            ("GET", &format!("/v1/kv/events?prefix={group}/&timeout=4s")),
+            &[],
+            b"",
+        )
     };
     // The coordinator may prefer either of the other replicas.
     for frozen in &cluster.nodes[1..] {
         (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
         frozen.signal(Signal::STOP);
-        let responses: Vec<Answer> = std::thread::scope(|scope| {
+        let responses: Vec<HttpResponse> = std::thread::scope(|scope| {
             let lists: Vec<_> = (0..8).map(|group| scope.spawn(move || list(group))).collect();
             lists.into_iter().map(|list| list.join().unwrap()).collect()
         });

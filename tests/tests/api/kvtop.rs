@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::process::{Cluster, binary, ok, run, text};
+use tests::process::{Cluster, binary, run, run_ok, text};
 
 /// A private tmux terminal that runs kvtop, and records the terminal settings before and after.
 struct Terminal {
@@ -44,17 +44,17 @@ impl Terminal {
     }
 
     /// Types literal text.
-    fn types(&self, keys: &str) {
+    fn type_text(&self, keys: &str) {
         self.tmux(&["send-keys", "-l", keys]);
     }
 
     /// Presses keys by name.
-    fn presses(&self, keys: &[&str]) {
+    fn press_keys(&self, keys: &[&str]) {
         self.tmux(&[&["send-keys"], keys].concat());
     }
 
     /// Waits until all of `words` are on the screen, and returns the elapsed time.
-    fn shows(&self, words: &[&str]) -> Duration {
+    fn wait_for_text(&self, words: &[&str]) -> Duration {
         let begun = Instant::now();
         eventually(&format!("{words:?} to appear on this screen:\n{}", self.screen()), || {
             let screen = self.screen();
@@ -64,7 +64,7 @@ impl Terminal {
     }
 
     /// Asserts that the terminal settings were restored.
-    fn is_given_back(&self) {
+    fn assert_restored(&self) {
         let after = eventually("stty after kvtop", || {
             let after = std::fs::read_to_string(self.dir.join("after")).ok()?;
             (!after.is_empty()).then_some(after)
@@ -81,88 +81,99 @@ impl Drop for Terminal {
 }
 
 #[test(needs(TMUX))]
-fn it_tells_what_happens_to_a_cluster_and_survives_it() {
+fn kvtop_reports_cluster_changes_and_survives_node_failures() {
     let mut cluster = Cluster::start(3);
     let terminal =
         Terminal::start(cluster.dir(), &format!("--admin --endpoint {}", cluster.nodes[0].address));
-    terminal.shows(&["all 3 nodes up", "via n1", "ADMIN"]);
+    terminal.wait_for_text(&["all 3 nodes up", "via n1", "ADMIN"]);
 
     cluster.nodes[2].kill();
-    let noticed = terminal.shows(&["n3 down"]);
+    let noticed = terminal.wait_for_text(&["n3 down"]);
     // The documented limit is 5 s. The margin allows for machine stalls.
     assert!(noticed < Duration::from_secs(15), "{noticed:?}");
     for key in 0..20 {
-        ok(cluster.kvctl(&["put", &format!("key-{key}"), "value"]));
+        run_ok(cluster.kvctl(&["put", &format!("key-{key}"), "value"]));
     }
-    terminal.types("3");
-    terminal.shows(&["[3Lag]", "✖ down"]);
+    terminal.type_text("3");
+    terminal.wait_for_text(&["[3Lag]", "✖ down"]);
     cluster.nodes[2].start();
-    terminal.shows(&["all 3 nodes up", "none"]);
+    terminal.wait_for_text(&["all 3 nodes up", "none"]);
 
-    grows(&mut cluster, &terminal);
+    add_node_from_kvtop(&mut cluster, &terminal);
 
-    terminal.types(":nodes list -o name");
-    terminal.presses(&["Enter"]);
-    terminal.shows(&["kvctl nodes list -o name", "exit 0", "n4"]);
-    terminal.presses(&["Escape"]);
+    terminal.type_text(":nodes list -o name");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["kvctl nodes list -o name", "exit 0", "n4"]);
+    terminal.press_keys(&["Escape"]);
 
     cluster.nodes[0].kill();
-    terminal.types("1");
-    terminal.shows(&["n1 down", "LIVE"]);
+    terminal.type_text("1");
+    terminal.wait_for_text(&["n1 down", "LIVE"]);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    terminal.shows(&["STALE", "unreachable"]);
+    terminal.wait_for_text(&["STALE", "unreachable"]);
     let begun = Instant::now();
-    terminal.types("q");
-    terminal.shows(&["ended 0"]);
+    terminal.type_text("q");
+    terminal.wait_for_text(&["ended 0"]);
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    terminal.is_given_back();
+    terminal.assert_restored();
 }
 
 /// Adds a node from within kvtop by confirming the plan that it shows.
-fn grows(cluster: &mut Cluster, terminal: &Terminal) {
-    let new = cluster.more();
+fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
+    let new = cluster.start_spare_node();
     let member = format!("{}={}", cluster.nodes[new].name, cluster.nodes[new].address);
-    terminal.types("1a");
-    terminal.shows(&["Actions for cluster test", "> add a node"]);
-    terminal.presses(&["Enter"]);
-    terminal.types(&member);
-    terminal.presses(&["Enter"]);
-    terminal.shows(&[">Cancel", &format!("kvctl nodes add {member}"), "live copies never drop"]);
+    terminal.type_text("1a");
+    terminal.wait_for_text(&["Actions for cluster test", "> add a node"]);
+    terminal.press_keys(&["Enter"]);
+    terminal.type_text(&member);
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&[
+        ">Cancel",
+        &format!("kvctl nodes add {member}"),
+        "live copies never drop",
+    ]);
     let dry = run(cluster.kvctl(&["nodes", "add", &member, "--dry-run"]));
-    let told = text(&dry.stdout);
-    let safety = told.lines().find(|line| line.contains("safety")).expect("the plan has a safety line");
+    let plan_output = text(&dry.stdout);
+    let safety = plan_output
+        .lines()
+        .find(|line| line.contains("safety"))
+        .expect("the plan has a safety line");
     let words = safety.trim().trim_start_matches("safety").trim();
     // The peak disk usage can change between the two plans, so its percentage is not compared.
     let words = words.trim_end_matches('%').trim_end_matches(|it: char| it.is_ascii_digit());
     assert!(terminal.screen().contains(words), "kvtop must show the same text as kvctl: {words}");
-    terminal.presses(&["Tab", "Enter"]);
-    terminal.shows(&[" started: "]);
-    terminal.presses(&["Enter"]);
-    terminal.types("7");
-    terminal.shows(&["no operation in progress", "done", &format!("+ {}", cluster.nodes[new].name)]);
-    terminal.types("1");
-    terminal.shows(&["all 4 nodes up"]);
+    terminal.press_keys(&["Tab", "Enter"]);
+    terminal.wait_for_text(&[" started: "]);
+    terminal.press_keys(&["Enter"]);
+    terminal.type_text("7");
+    terminal.wait_for_text(&[
+        "no operation in progress",
+        "done",
+        &format!("+ {}", cluster.nodes[new].name),
+    ]);
+    terminal.type_text("1");
+    terminal.wait_for_text(&["all 4 nodes up"]);
 }
 
 #[test(needs(TMUX))]
-fn a_signal_gives_the_terminal_back_while_a_command_runs() {
+fn signal_restores_the_terminal_while_a_command_runs() {
     let cluster = Cluster::start(1);
     let terminal =
         Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
-    terminal.shows(&["1 node"]);
-    terminal.types(":put key value");
-    terminal.presses(&["Enter"]);
-    terminal.shows(&["this command may change the cluster", "nothing was run"]);
-    terminal.presses(&["Escape"]);
-    terminal.types(":status --watch=1s -o jsonl");
-    terminal.presses(&["Enter"]);
-    terminal.shows(&["running", "kvctl.status"]);
+    terminal.wait_for_text(&["1 node"]);
+    terminal.type_text(":put key value");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["this command may change the cluster", "nothing was run"]);
+    terminal.press_keys(&["Escape"]);
+    terminal.type_text(":status --watch=1s -o jsonl");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["running", "kvctl.status"]);
     let shell = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
     let kvtop = children(shell.trim()).pop().expect("kvtop is running");
     let kvctl = children(&kvtop).pop().expect("kvctl is running");
     kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
-    terminal.shows(&["ended 143"]);
-    terminal.is_given_back();
+    terminal.wait_for_text(&["ended 143"]);
+    terminal.assert_restored();
     // A zombie process has an empty command line.
     let line = std::fs::read(format!("/proc/{kvctl}/cmdline")).unwrap_or_default();
     assert!(line.is_empty(), "kvctl must exit with kvtop: {}", text(&line));

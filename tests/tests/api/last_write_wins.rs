@@ -3,41 +3,42 @@
 use tests::check;
 use tests::eventually;
 use tests::faults::Shim;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, ok, run, text};
-use tests::rng::seed_of_run;
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, run, run_ok, text};
+use tests::rng::test_seed;
 
-fn create(cluster: &Cluster) {
+fn create_keyspace(cluster: &Cluster) {
     let create = ["keyspaces", "create", "sessions", "--conflicts", "newest", "--mode", "strict"];
-    ok(cluster.kvctl(&create));
+    run_ok(cluster.kvctl(&create));
 }
 
 #[test]
-fn a_key_put_again_and_again_without_a_context_has_one_value() {
+fn repeated_puts_without_a_context_leave_one_value() {
     let cluster = Cluster::start(3);
-    create(&cluster);
+    create_keyspace(&cluster);
     for i in 0..150 {
         let value = i.to_string();
-        ok(cluster.kvctl_via(i % 3, &["put", "-k", "sessions", "k", &value]));
+        run_ok(cluster.kvctl_via(i % 3, &["put", "-k", "sessions", "k", &value]));
     }
     for via in 0..3 {
-        assert_eq!(text(&ok(cluster.kvctl_via(via, &["get", "-k", "sessions", "k"]))), "149");
+        assert_eq!(text(&run_ok(cluster.kvctl_via(via, &["get", "-k", "sessions", "k"]))), "149");
     }
-    ok(cluster.kvctl_via(1, &["delete", "-k", "sessions", "k"]));
+    run_ok(cluster.kvctl_via(1, &["delete", "-k", "sessions", "k"]));
     assert_eq!(run(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"])).status.code(), Some(3));
-    ok(cluster.kvctl_via(0, &["put", "-k", "sessions", "k", "back"]));
-    assert_eq!(text(&ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))), "back");
+    run_ok(cluster.kvctl_via(0, &["put", "-k", "sessions", "k", "back"]));
+    assert_eq!(text(&run_ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))), "back");
 }
 
 /// The last replica acknowledges a batch after the client has received its response.
 #[test]
 fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     let mut cluster = Cluster::start(3);
-    create(&cluster);
+    create_keyspace(&cluster);
     for round in 0..50 {
         let body = format!(r#"{{"key":"k{round}","value":"1"}}"#);
         let target = ("POST", "/v1/kv/sessions");
-        let response = tests::http::ask(&cluster.nodes[0].address, target, &[], body.as_bytes());
+        let response =
+            tests::http::send_request(&cluster.nodes[0].address, target, &[], body.as_bytes());
         assert_eq!((response.status, response.header("kvd-failed")), (200, ""));
     }
     for node in &mut cluster.nodes {
@@ -48,43 +49,43 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
 /// One node's clock is ten days ahead and another's ten days behind. Retries are disabled, because
 /// the timestamp of a retried write depends on the clocks of both nodes.
 #[test(needs(PRELOAD))]
-fn the_last_acknowledged_put_wins_however_wrong_the_clocks_of_the_nodes_are() {
+fn last_acknowledged_put_wins_despite_clock_skew() {
     let mut cluster = Cluster::start(3);
     let shim = Shim::build(cluster.dir());
-    create(&cluster);
+    create_keyspace(&cluster);
     for (node, days) in cluster.nodes.iter_mut().zip([10, -10, 0]) {
         assert!(node.stop().success());
         node.env = shim.clock_ahead(days);
         node.start();
     }
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
-    the_last_put_wins_while_nodes_are_killed(&mut cluster, 1);
+    check_last_write_wins_during_crashes(&mut cluster, 1);
 }
 
 #[test]
-fn a_put_that_was_tried_twice_is_not_newer_than_what_came_after_it() {
+fn retried_put_does_not_override_later_writes() {
     let mut cluster = Cluster::start(3);
-    create(&cluster);
-    the_last_put_wins_while_nodes_are_killed(&mut cluster, 2);
+    create_keyspace(&cluster);
+    check_last_write_wins_during_crashes(&mut cluster, 2);
 }
 
 /// Kills and restarts nodes one at a time under load, and checks the history.
-fn the_last_put_wins_while_nodes_are_killed(cluster: &mut Cluster, tries: u32) {
+fn check_last_write_wins_during_crashes(cluster: &mut Cluster, tries: u32) {
     let load = Load::start(
         &cluster.nodes,
-        Options {
-            seed: seed_of_run(),
+        LoadOptions {
+            seed: test_seed(),
             keyspace: "sessions".into(),
             strict: true,
-            newest_wins: true,
+            last_write_wins: true,
             blind_percent: 50,
             tries,
-            ..Options::default()
+            ..LoadOptions::default()
         },
     );
     let pass = |more| {
-        let enough = load.begun() + more;
-        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
+        let enough = load.invoked_count() + more;
+        eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in [0, 1] {
         pass(400);
@@ -95,7 +96,10 @@ fn the_last_put_wins_while_nodes_are_killed(cluster: &mut Cluster, tries: u32) {
     pass(400);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     let history = load.stop_and_read_all(3);
-    check::expect_sound(&history, cluster.dir());
-    let summary = Summary::of(&history);
-    assert!(["get", "put", "delete"].iter().all(|kind| summary.of_kind(kind).ok > 20), "{summary}");
+    check::assert_consistent(&history, cluster.dir());
+    let summary = Summary::from_history(&history);
+    assert!(
+        ["get", "put", "delete"].iter().all(|kind| summary.stats_for(kind).ok > 20),
+        "{summary}"
+    );
 }

@@ -7,53 +7,56 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::linearizability::{Step, one_order};
+use tests::check::linearizability::{Step, check_linearizable};
 use tests::eventually;
 use tests::faults::Shim;
-use tests::http::ask;
-use tests::process::{Cluster, ok, run, text};
+use tests::http::send_request;
+use tests::process::{Cluster, run, run_ok, text};
 use tests::register_client::run_client;
-use tests::rng::{Rng, seed_of_run};
-use tests::topology::{add, change, code, json, remove, wait_until_done};
+use tests::rng::{Rng, test_seed};
+use tests::topology::{add, apply_changes, error_code, json, remove, wait_until_done};
 use tonic::Status;
 
 const CREATE: [&str; 5] = ["keyspaces", "create", "locks", "--mode", "linearizable"];
 
 fn start(nodes: usize) -> Cluster {
     let cluster = Cluster::start(nodes);
-    ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE));
     cluster
 }
 
 /// A client that retries a request on one node after another until it gets a definite outcome.
-struct Insistent {
+struct RetryingClient {
     dial: Dial,
     nodes: Vec<String>,
     client: Option<Client>,
     at: usize,
 }
 
-impl Insistent {
-    fn of(cluster: &Cluster, first: usize) -> Self {
+impl RetryingClient {
+    fn new(cluster: &Cluster, first: usize) -> Self {
         let nodes = cluster.nodes.iter().map(|node| node.address.clone()).collect();
         Self { dial: cluster.dial(), nodes, client: None, at: first }
     }
 
-    async fn ask<T>(
+    async fn send_until_definite<T>(
         &mut self,
         send: impl AsyncFn(&Client, bool) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let (begun, mut was_sent) = (Instant::now(), false);
         loop {
-            assert!(begun.elapsed() < Duration::from_secs(60), "no definite outcome before the deadline");
+            assert!(
+                begun.elapsed() < Duration::from_secs(60),
+                "no definite outcome before the deadline"
+            );
             if self.client.is_none() {
                 let node = [self.nodes[self.at % self.nodes.len()].clone()];
-                let patience = Duration::from_secs(1);
-                self.client = Client::connect_by(&self.dial, &node, patience).await.ok();
+                let connect_timeout = Duration::from_secs(1);
+                self.client = Client::connect_by(&self.dial, &node, connect_timeout).await.ok();
             }
             if let Some(client) = &self.client {
                 match send(client, std::mem::replace(&mut was_sent, true)).await {
-                    Err(status) if code(&status) != ErrorCode::ConditionFailed => {}
+                    Err(status) if error_code(&status) != ErrorCode::ConditionFailed => {}
                     outcome => return outcome,
                 }
             }
@@ -64,12 +67,12 @@ impl Insistent {
 }
 
 /// Builds a request ID from a client ID and a sequence number.
-fn id(client: u64, number: u64) -> Vec<u8> {
+fn request_id(client: u64, number: u64) -> Vec<u8> {
     [client.to_be_bytes(), (number + 1).to_be_bytes()].concat()
 }
 
 #[test]
-fn of_those_who_want_a_lock_one_gets_it_though_a_node_dies() {
+fn exactly_one_client_acquires_a_lock_despite_a_node_crash() {
     const ROUNDS: u64 = 40;
     let mut cluster = start(3);
     for round in 0..ROUNDS {
@@ -77,21 +80,21 @@ fn of_those_who_want_a_lock_one_gets_it_though_a_node_dies() {
             cluster.nodes[1].kill();
         }
         let winners = cluster.block_on(async {
-            let tries = (0..5_u64).map(|who| {
-                let mut client = Insistent::of(&cluster, who as usize);
+            let tries = (0..5_u64).map(|client_id| {
+                let mut client = RetryingClient::new(&cluster, client_id as usize);
                 async move {
                     let put = PutRequest {
                         keyspace: "locks".into(),
                         key: format!("lock-{round}").into(),
-                        value: who.to_string().into(),
+                        value: client_id.to_string().into(),
                         only_if: OnlyIf::Absent.into(),
-                        request_id: id(who, round).into(),
+                        request_id: request_id(client_id, round).into(),
                         ..PutRequest::default()
                     };
                     let send = async |client: &Client, retry| {
                         client.kv().put(PutRequest { retry, ..put.clone() }).await
                     };
-                    client.ask(send).await.is_ok()
+                    client.send_until_definite(send).await.is_ok()
                 }
             });
             futures_util::future::join_all(tries).await
@@ -101,31 +104,32 @@ fn of_those_who_want_a_lock_one_gets_it_though_a_node_dies() {
 }
 
 #[test]
-fn every_addition_counts_once_though_nodes_die() {
+fn every_increment_counts_once_despite_node_crashes() {
     const CLIENTS: u64 = 8;
-    const EACH: u64 = 125;
+    const INCREMENTS_PER_CLIENT: u64 = 125;
     let mut cluster = start(3);
-    let clients: Vec<_> = (0..CLIENTS).map(|who| Insistent::of(&cluster, who as usize)).collect();
+    let clients: Vec<_> =
+        (0..CLIENTS).map(|client_id| RetryingClient::new(&cluster, client_id as usize)).collect();
     let done = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let done = &done;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let counting = scope.spawn(move || {
             runtime.block_on(async {
-                let sums = (0_u64..).zip(clients).map(|(who, mut client)| async move {
+                let sums = (0_u64..).zip(clients).map(|(client_id, mut client)| async move {
                     let mut sums = Vec::new();
-                    for number in 0..EACH {
+                    for number in 0..INCREMENTS_PER_CLIENT {
                         let add = AddRequest {
                             keyspace: "locks".into(),
                             key: "hits".into(),
                             by: 1,
-                            request_id: id(who, number).into(),
+                            request_id: request_id(client_id, number).into(),
                             ..AddRequest::default()
                         };
                         let send = async |client: &Client, retry| {
                             client.kv().add(AddRequest { retry, ..add.clone() }).await
                         };
-                        let sum = client.ask(send).await.unwrap();
+                        let sum = client.send_until_definite(send).await.unwrap();
                         sums.push(sum.into_inner().number);
                         done.fetch_add(1, Ordering::Relaxed);
                     }
@@ -147,61 +151,63 @@ fn every_addition_counts_once_though_nodes_die() {
         let sums = counting.join().unwrap();
         assert!(sums.iter().all(|sums| sums.is_sorted()), "each client must see increasing sums");
     });
-    let total = text(&ok(cluster.kvctl(&["-k", "locks", "incr", "hits", "--by", "0"])));
-    assert_eq!(total.trim(), (CLIENTS * EACH).to_string());
+    let total = text(&run_ok(cluster.kvctl(&["-k", "locks", "incr", "hits", "--by", "0"])));
+    assert_eq!(total.trim(), (CLIENTS * INCREMENTS_PER_CLIENT).to_string());
 }
 
 const LISTS: u64 = 6;
 
 /// One observation of a list: the invocation time, the response time and the list's contents.
-type Told = (Duration, Duration, Vec<u8>);
+type ListObservation = (Duration, Duration, Vec<u8>);
 
 /// Runs clients that append to lists with compare-and-swap while `inject_faults` runs, and checks
 /// linearizability. Every value that is read or written reveals all earlier appends and their
 /// order.
-fn there_is_one_order(cluster: &mut Cluster, what_happens: impl FnOnce(&mut Cluster)) {
-    let clients: Vec<_> = (0..LISTS as usize * 2).map(|who| Insistent::of(cluster, who)).collect();
+fn check_appends_are_linearizable(cluster: &mut Cluster, inject_faults: impl FnOnce(&mut Cluster)) {
+    let clients: Vec<_> =
+        (0..LISTS as usize * 2).map(|client_id| RetryingClient::new(cluster, client_id)).collect();
     let is_over = AtomicBool::new(false);
-    let told = std::thread::scope(|scope| {
+    let observed = std::thread::scope(|scope| {
         let is_over = &is_over;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
             let began = Instant::now();
             let appending = (0_u64..).zip(clients);
-            let appending = appending.map(|(who, client)| append(who, client, began, is_over));
+            let appending =
+                appending.map(|(client_id, client)| append(client_id, client, began, is_over));
             runtime.block_on(futures_util::future::join_all(appending))
         });
-        what_happens(cluster);
+        inject_faults(cluster);
         is_over.store(true, Ordering::Relaxed);
         working.join().unwrap()
     });
     for list in 0..LISTS as usize {
-        judge([&told[list][..], &told[list + LISTS as usize]].concat());
+        check_list_history([&observed[list][..], &observed[list + LISTS as usize]].concat());
     }
 }
 
 async fn append(
-    who: u64,
-    mut client: Insistent,
+    client_id: u64,
+    mut client: RetryingClient,
     began: Instant,
     is_over: &AtomicBool,
-) -> Vec<Told> {
-    let (mut told, mut number) = (Vec::new(), 0);
-    let (keyspace, key) = ("locks".to_owned(), format!("list-{}", who % LISTS));
+) -> Vec<ListObservation> {
+    let (mut observed, mut number) = (Vec::new(), 0);
+    let (keyspace, key) = ("locks".to_owned(), format!("list-{}", client_id % LISTS));
     while !is_over.load(Ordering::Relaxed) {
         number += 1;
         let asked = began.elapsed();
         let (keyspace, key) = (keyspace.clone(), key.clone());
         let get = GetRequest { keyspace, key: key.into(), ..GetRequest::default() };
         let read = async |client: &Client, _| client.kv().get(get.clone()).await;
-        let there = client.ask(read).await.unwrap().into_inner();
+        let there = client.send_until_definite(read).await.unwrap().into_inner();
         let list = there.siblings.first().map(|it| it.value.to_vec()).unwrap_or_default();
-        told.push((asked, began.elapsed(), list.clone()));
+        observed.push((asked, began.elapsed(), list.clone()));
         let put = PutRequest {
-            value: [&list[..], format!("{who}.{number} ").as_bytes()].concat().into(),
+            value: [&list[..], format!("{client_id}.{number} ").as_bytes()].concat().into(),
             context: there.context,
             only_if: OnlyIf::Unchanged.into(),
-            request_id: id(who, number).into(),
+            request_id: request_id(client_id, number).into(),
             keyspace: get.keyspace.clone(),
             key: get.key.clone(),
             ..PutRequest::default()
@@ -210,26 +216,30 @@ async fn append(
         let send = async |client: &Client, retry| {
             client.kv().put(PutRequest { retry, ..put.clone() }).await
         };
-        if client.ask(send).await.is_ok() {
-            told.push((asked, began.elapsed(), put.value.to_vec()));
+        if client.send_until_definite(send).await.is_ok() {
+            observed.push((asked, began.elapsed(), put.value.to_vec()));
         }
     }
-    told
+    observed
 }
 
-fn judge(mut told: Vec<Told>) {
-    told.sort_by_key(|(_, _, list)| list.len());
-    for pair in told.windows(2) {
+fn check_list_history(mut observed: Vec<ListObservation>) {
+    observed.sort_by_key(|(_, _, list)| list.len());
+    for pair in observed.windows(2) {
         let (shorter, longer) = (&pair[0].2, &pair[1].2);
         assert!(longer.starts_with(shorter), "{}\n{}", text(shorter), text(longer));
     }
-    let longest = text(&told.last().unwrap().2);
+    let longest = text(&observed.last().unwrap().2);
     let names: Vec<&str> = longest.split_whitespace().collect();
-    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "an append was applied twice");
+    assert_eq!(
+        names.iter().collect::<BTreeSet<_>>().len(),
+        names.len(),
+        "an append was applied twice"
+    );
     assert!(names.len() > 20, "too few appends: {longest}");
     // A request that starts after another has completed must observe at least the same appends.
     let (mut by_start, mut by_end): (Vec<_>, Vec<_>) =
-        (told.iter().collect(), told.iter().collect());
+        (observed.iter().collect(), observed.iter().collect());
     by_start.sort_by_key(|(asked, ..)| *asked);
     by_end.sort_by_key(|(_, answered, _)| *answered);
     let (mut answered, mut most) = (by_end.into_iter().peekable(), 0);
@@ -237,18 +247,22 @@ fn judge(mut told: Vec<Told>) {
         while let Some((.., before)) = answered.next_if(|(_, answered, _)| answered < asked) {
             most = most.max(before.len());
         }
-        assert!(list.len() >= most, "stale read: an earlier response was longer than {}", text(list));
+        assert!(
+            list.len() >= most,
+            "stale read: an earlier response was longer than {}",
+            text(list)
+        );
     }
 }
 
 /// Runs `clients` clients with random operations on `keys` keys while `inject_faults` runs, and
 /// checks that each key is linearizable. Returns the number of operations.
-fn each_key_has_one_order(
+fn check_registers_are_linearizable(
     cluster: &mut Cluster,
     (clients, keys): (u64, usize),
-    what_happens: impl FnOnce(&mut Cluster, &AtomicU64),
+    inject_faults: impl FnOnce(&mut Cluster, &AtomicU64),
 ) -> usize {
-    let seed = seed_of_run();
+    let seed = test_seed();
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
     let (dial, is_over, done) = (cluster.dial(), AtomicBool::new(false), AtomicU64::new(0));
     let steps = std::thread::scope(|scope| {
@@ -256,13 +270,19 @@ fn each_key_has_one_order(
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
             let began = Instant::now();
-            let workers = (1..=clients).map(|who| {
-                let way = (dial.clone(), nodes.clone());
-                run_client((who, keys), way, Rng::new(seed ^ who), began, (is_over, done))
+            let workers = (1..=clients).map(|client_id| {
+                let endpoints = (dial.clone(), nodes.clone());
+                run_client(
+                    (client_id, keys),
+                    endpoints,
+                    Rng::new(seed ^ client_id),
+                    began,
+                    (is_over, done),
+                )
             });
             runtime.block_on(futures_util::future::join_all(workers))
         });
-        what_happens(cluster, done);
+        inject_faults(cluster, done);
         is_over.store(true, Ordering::Relaxed);
         working.join().unwrap().concat()
     });
@@ -270,9 +290,9 @@ fn each_key_has_one_order(
     let count = steps.len();
     steps.into_iter().for_each(|(key, step)| of_keys[key].push(step));
     for (key, steps) in of_keys.iter().enumerate() {
-        let done = steps.iter().filter(|step: &&Step| step.answered.is_some()).count();
+        let done = steps.iter().filter(|step: &&Step| step.completed_at.is_some()).count();
         assert!(done > 30, "too few completed operations: {done}");
-        if let Err(stuck) = one_order(steps) {
+        if let Err(stuck) = check_linearizable(steps) {
             panic!(
                 "seed {seed}, key {key}, {} steps: not linearizable at these steps\n{stuck:#?}",
                 steps.len()
@@ -283,15 +303,15 @@ fn each_key_has_one_order(
 }
 
 #[test]
-fn whatever_is_done_to_a_key_happens_in_one_order() {
-    each_key_has_one_order(&mut start(3), (8, 6), |cluster, _| {
+fn random_operations_are_linearizable_under_crashes_and_pauses() {
+    check_registers_are_linearizable(&mut start(3), (8, 6), |cluster, _| {
         for victim in [0, 1, 2] {
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].kill();
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].start();
-            all_up(cluster);
-            hang(cluster, (victim + 1) % 3);
+            wait_until_three_up(cluster);
+            pause_briefly(cluster, (victim + 1) % 3);
         }
     });
 }
@@ -299,110 +319,110 @@ fn whatever_is_done_to_a_key_happens_in_one_order() {
 /// `.ci/release` runs this test.
 #[test]
 #[ignore = "takes 15 minutes; KVD_STEPS overrides the default of one million steps"]
-fn a_million_steps_have_one_order() {
-    let wanted = std::env::var("KVD_STEPS").map_or(1_000_000, |steps| steps.parse().unwrap());
-    let count = each_key_has_one_order(&mut start(3), (64, 4000), |cluster, done| {
+fn million_operations_are_linearizable() {
+    let target_steps = std::env::var("KVD_STEPS").map_or(1_000_000, |steps| steps.parse().unwrap());
+    let count = check_registers_are_linearizable(&mut start(3), (64, 4000), |cluster, done| {
         for round in 0.. {
             let steps = done.load(Ordering::Relaxed);
             eprintln!("round {round}: {steps} steps");
-            if steps >= wanted {
+            if steps >= target_steps {
                 return;
             }
             let victim = round % 3;
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].kill();
-            go_on();
+            let_clients_run();
             if round % 4 == 3 {
-                lose_all(cluster, victim);
+                restart_without_data(cluster, victim);
             } else {
                 cluster.nodes[victim].start();
-                all_up(cluster);
+                wait_until_three_up(cluster);
             }
-            hang(cluster, (victim + 1) % 3);
+            pause_briefly(cluster, (victim + 1) % 3);
         }
     });
     eprintln!("{count} steps");
 }
 
 /// Lets the clients run briefly, whether or not their requests succeed.
-fn go_on() {
+fn let_clients_run() {
     std::thread::sleep(Duration::from_millis(700));
 }
 
 /// Pauses a node briefly with SIGSTOP.
-fn hang(cluster: &Cluster, victim: usize) {
+fn pause_briefly(cluster: &Cluster, victim: usize) {
     cluster.nodes[victim].signal(Signal::STOP);
-    go_on();
+    let_clients_run();
     cluster.nodes[victim].signal(Signal::CONT);
 }
 
-fn all_up(cluster: &Cluster) {
+fn wait_until_three_up(cluster: &Cluster) {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
 }
 
 #[test]
-fn nodes_die_and_come_back() {
-    there_is_one_order(&mut start(3), |cluster| {
+fn appends_are_linearizable_across_node_restarts() {
+    check_appends_are_linearizable(&mut start(3), |cluster| {
         for victim in [0, 1, 2, 0] {
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].kill();
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].start();
-            all_up(cluster);
+            wait_until_three_up(cluster);
         }
     });
 }
 
 /// Restarts a stopped node without its data, and waits until it counts toward read quorums again.
-fn lose_all(cluster: &mut Cluster, victim: usize) {
+fn restart_without_data(cluster: &mut Cluster, victim: usize) {
     let node = &mut cluster.nodes[victim];
-    let told = node.log().len();
+    let observed = node.log().len();
     std::fs::remove_dir_all(node.data_dir.join("store")).unwrap();
     node.start();
     // Check the node's own log, because the other nodes' view of it may be stale.
     let node = &cluster.nodes[victim];
     eventually("the node to count toward read quorums again", || {
-        node.log()[told..].contains("this node counts toward read quorums again").then_some(())
+        node.log()[observed..].contains("this node counts toward read quorums again").then_some(())
     });
-    all_up(cluster);
+    wait_until_three_up(cluster);
 }
 
 #[test]
-fn a_node_loses_all_that_it_had_promised() {
-    there_is_one_order(&mut start(3), |cluster| {
+fn appends_are_linearizable_when_a_node_loses_its_data() {
+    check_appends_are_linearizable(&mut start(3), |cluster| {
         for (victim, next) in [(1, 0), (2, 1)] {
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].kill();
-            lose_all(cluster, victim);
-            go_on();
+            restart_without_data(cluster, victim);
+            let_clients_run();
             cluster.nodes[next].kill(); // the recovered node is now needed for a majority
-            go_on();
+            let_clients_run();
             cluster.nodes[next].start();
-            all_up(cluster);
+            wait_until_three_up(cluster);
         }
     });
 }
 
 #[test]
-fn most_replicas_are_replaced_by_others() {
-    there_is_one_order(&mut start(3), |cluster| {
-        go_on();
+fn appends_are_linearizable_when_most_replicas_are_replaced() {
+    check_appends_are_linearizable(&mut start(3), |cluster| {
+        let_clients_run();
         let client = cluster.client(2);
-        let new: Vec<usize> = (0..2).map(|_| cluster.more()).collect();
+        let new: Vec<usize> = (0..2).map(|_| cluster.start_spare_node()).collect();
         let adds = new.iter().map(|at| add(&cluster.nodes[*at], "", 0)).collect();
-        let op = change(cluster, &client, adds);
+        let op = apply_changes(cluster, &client, adds);
         wait_until_done(cluster, &client, &op.id);
-        let op = change(cluster, &client, vec![remove("n1", false), remove("n2", false)]);
+        let op = apply_changes(cluster, &client, vec![remove("n1", false), remove("n2", false)]);
         wait_until_done(cluster, &client, &op.id);
-        go_on();
+        let_clients_run();
     });
 }
 
 #[test]
-fn a_majority_that_may_live_on_elsewhere_is_not_replaced_unawares() {
+fn replacing_an_unreachable_majority_requires_explicit_force() {
     let mut cluster = start(3);
-    ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
-    let new = cluster.more();
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
+    let new = cluster.start_spare_node();
     let with = format!("n4={}", cluster.nodes[new].address);
     let replace = |cluster: &Cluster, forces: &str| {
         let replace = ["nodes", "replace", "n2", "--dead", "--with", &with, "--yes", "--no-wait"];
@@ -422,7 +442,7 @@ fn a_majority_that_may_live_on_elsewhere_is_not_replaced_unawares() {
 }
 
 #[test(needs(PRELOAD))]
-fn the_clocks_of_the_nodes_are_days_off() {
+fn appends_are_linearizable_despite_clock_skew() {
     let mut cluster = start(3);
     let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
@@ -430,23 +450,23 @@ fn the_clocks_of_the_nodes_are_days_off() {
         node.env = shim.clock_ahead(days);
         node.start();
     }
-    all_up(&cluster);
-    there_is_one_order(&mut cluster, |cluster| {
+    wait_until_three_up(&cluster);
+    check_appends_are_linearizable(&mut cluster, |cluster| {
         for victim in [1, 0, 2, 1] {
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].kill();
-            go_on();
+            let_clients_run();
             cluster.nodes[victim].start();
-            all_up(cluster);
+            wait_until_three_up(cluster);
         }
     });
 }
 
 #[test]
-fn a_lock_is_free_again_after_its_time_and_not_before() {
+fn lock_is_released_after_its_ttl_and_not_before() {
     let cluster = start(3);
-    let lock = |who: &str| {
-        let args = ["-k", "locks", "put", "leader", who, "--if-absent", "--ttl", "2s"];
+    let lock = |client_id: &str| {
+        let args = ["-k", "locks", "put", "leader", client_id, "--if-absent", "--ttl", "2s"];
         run(cluster.kvctl(&args)).status.code()
     };
     let taken = Instant::now();
@@ -456,10 +476,10 @@ fn a_lock_is_free_again_after_its_time_and_not_before() {
     // Only the holder of the current context can renew the lock.
     let context = cluster.dir().join("context");
     let context = context.to_str().unwrap();
-    ok(cluster.kvctl(&["-k", "locks", "get", "leader", "--context-out", context]));
+    run_ok(cluster.kvctl(&["-k", "locks", "get", "leader", "--context-out", context]));
     let from_file = format!("@{context}");
     let again = ["-k", "locks", "put", "leader", "bob", "--if-context", &from_file, "--ttl", "1m"];
-    ok(cluster.kvctl(&again));
+    run_ok(cluster.kvctl(&again));
     let failed = run(cluster.kvctl(&again));
     assert_eq!(failed.status.code(), Some(4), "the context is stale: {}", text(&failed.stderr));
 }
@@ -467,21 +487,22 @@ fn a_lock_is_free_again_after_its_time_and_not_before() {
 /// Adds 1 over HTTP. Returns the sum, or `None` if the request failed.
 fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
     let path = format!("/v1/kv/{path}?add=1");
-    let answer = ask(&cluster.nodes[via].address, ("POST", &path), headers, b"");
+    let answer = send_request(&cluster.nodes[via].address, ("POST", &path), headers, b"");
     (answer.status == 200).then(|| text(&answer.body).parse().unwrap())
 }
 
 fn expiry(cluster: &Cluster, via: usize, path: &str) -> String {
-    let answer = ask(&cluster.nodes[via].address, ("GET", &format!("/v1/kv/{path}")), &[], b"");
+    let answer =
+        send_request(&cluster.nodes[via].address, ("GET", &format!("/v1/kv/{path}")), &[], b"");
     answer.header("kvd-expires-at-ms").to_owned()
 }
 
 #[test]
-fn only_the_add_that_creates_a_counter_sets_its_expiry() {
+fn only_the_increment_that_creates_a_counter_sets_its_expiry() {
     let cluster = start(3);
-    ok(cluster.kvctl(&["-k", "locks", "incr", "added", "--ttl", "1h"]));
-    ok(cluster.kvctl(&["-k", "locks", "put", "put", "1", "--ttl", "1h"]));
-    ok(cluster.kvctl(&["-k", "locks", "incr", "permanent"]));
+    run_ok(cluster.kvctl(&["-k", "locks", "incr", "added", "--ttl", "1h"]));
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "put", "1", "--ttl", "1h"]));
+    run_ok(cluster.kvctl(&["-k", "locks", "incr", "permanent"]));
     for path in ["locks/added", "locks/put", "locks/permanent"] {
         let before = expiry(&cluster, 0, path);
         assert_eq!(before.is_empty(), path == "locks/permanent");
@@ -492,7 +513,7 @@ fn only_the_add_that_creates_a_counter_sets_its_expiry() {
             assert_eq!(expiry(&cluster, via, path), before, "{path}");
         }
     }
-    ok(cluster.kvctl(&["keyspaces", "create", "short", "--mode=linearizable", "--ttl-max=1h"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "short", "--mode=linearizable", "--ttl-max=1h"]));
     for ttl in ["2h", "0"] {
         let refused = run(cluster.kvctl(&["-k", "short", "incr", "n", "--ttl", ttl]));
         assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
@@ -500,21 +521,21 @@ fn only_the_add_that_creates_a_counter_sets_its_expiry() {
 }
 
 #[test(needs(PRELOAD))]
-fn a_busy_counter_expires_but_never_early_whatever_the_clocks_say() {
+fn busy_counter_expires_but_never_early_despite_clock_skew() {
     const TTL: Duration = Duration::from_secs(2);
     let mut cluster = start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
     let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
         assert!(node.stop().success());
         node.env = shim.clock_ahead(days);
         node.start();
     }
-    all_up(&cluster);
+    wait_until_three_up(&cluster);
     // The key's first replica dies in one of the rounds.
     for victim in 0..3 {
         let (via, sent) = ((victim + 1) % 3, Instant::now());
-        ok(cluster.kvctl_via(via, &["-k", "limits", "put", "n", "1000", "--ttl", "2s"]));
+        run_ok(cluster.kvctl_via(via, &["-k", "limits", "put", "n", "1000", "--ttl", "2s"]));
         cluster.nodes[victim].kill();
         let mut last = 1000;
         eventually("the next window", || {
@@ -523,14 +544,14 @@ fn a_busy_counter_expires_but_never_early_whatever_the_clocks_say() {
         });
         assert!(last < 1000 && sent.elapsed() >= TTL, "{last} after {:?}", sent.elapsed());
         cluster.nodes[victim].start();
-        all_up(&cluster);
+        wait_until_three_up(&cluster);
     }
 }
 
 #[test]
-fn the_first_add_after_the_deadline_starts_a_new_window() {
+fn first_increment_after_expiry_starts_a_new_window() {
     let cluster = Cluster::start(1);
-    ok(cluster.kvctl(&[&CREATE[..], &["--n", "1"]].concat()));
+    run_ok(cluster.kvctl(&[&CREATE[..], &["--n", "1"]].concat()));
     let first = [("kvd-ttl", "20ms"), ("kvd-request-id", "00000000000000010000000000000001")];
     assert_eq!(increment(&cluster, 0, "locks/n", &first), Some(1));
     for ttl in ["20ms"; 10].into_iter().chain(["1h"]) {
@@ -544,11 +565,11 @@ fn the_first_add_after_the_deadline_starts_a_new_window() {
 }
 
 #[test]
-fn http_has_conditions_and_sums_and_says_what_is_there_instead() {
+fn http_supports_conditional_writes_and_increments() {
     let cluster = start(3);
     let (node, other) = (&cluster.nodes[0].address, &cluster.nodes[2].address);
     let put = |headers: &[(&str, &str)], value: &[u8]| {
-        ask(node, ("PUT", "/v1/kv/locks/k"), headers, value)
+        send_request(node, ("PUT", "/v1/kv/locks/k"), headers, value)
     };
     let first = put(&[("if-none-match", "*")], b"1");
     assert_eq!(first.status, 204);
@@ -558,20 +579,22 @@ fn http_has_conditions_and_sums_and_says_what_is_there_instead() {
     let second = put(&[("if-match", &tag)], b"2");
     assert_eq!((second.status, put(&[("if-match", &tag)], b"3").status), (204, 412));
     assert_eq!(put(&[("if-match", "\"nonsense\"")], b"3").status, 400);
-    assert_eq!(ask(other, ("GET", "/v1/kv/locks/k"), &[], b"").body, b"2");
-    let add = |query: &str| ask(other, ("POST", &format!("/v1/kv/locks/{query}")), &[], b"");
+    assert_eq!(send_request(other, ("GET", "/v1/kv/locks/k"), &[], b"").body, b"2");
+    let add =
+        |query: &str| send_request(other, ("POST", &format!("/v1/kv/locks/{query}")), &[], b"");
     assert_eq!((add("k?add=40").body, add("k?add=-2").body), (b"42".to_vec(), b"40".to_vec()));
     assert_eq!(put(&[], b"text").status, 204);
     assert_eq!((add("k?add=1").status, add("k").status), (409, 400));
-    let elsewhere = ask(node, ("PUT", "/v1/kv/default/k"), &[("if-none-match", "*")], b"1");
+    let elsewhere =
+        send_request(node, ("PUT", "/v1/kv/default/k"), &[("if-none-match", "*")], b"1");
     assert_eq!(elsewhere.status, 400);
     assert!(text(&elsewhere.body).contains("--mode linearizable"));
-    let listed = json(&ok(cluster.kvctl(&["-k", "locks", "ls", "-o", "json"])));
+    let listed = json(&run_ok(cluster.kvctl(&["-k", "locks", "ls", "-o", "json"])));
     assert_eq!(listed["data"][0]["values"][0]["value_b64"], "dGV4dA==");
 }
 
 #[test]
-fn additions_on_both_sides_of_a_cut_add_up() {
+fn increments_on_diverged_replicas_are_all_counted() {
     let mut cluster = Cluster::start(3);
     let add = |cluster: &Cluster, via, by| {
         let sum = run(cluster.kvctl_via(via, &["incr", "hits", "--by", by, "--timeout", "5s"]));
@@ -586,22 +609,22 @@ fn additions_on_both_sides_of_a_cut_add_up() {
     cluster.wait_until_up(0, &["n1", "n3"]);
     assert!(add(&cluster, 0, "100").is_some());
     cluster.nodes[1].start();
-    all_up(&cluster);
+    wait_until_three_up(&cluster);
     for via in 0..3 {
         eventually("the counter to include all increments", || {
             (add(&cluster, via, "0") == Some(113)).then_some(())
         });
     }
-    ok(cluster.kvctl(&["put", "text", "v"]));
+    run_ok(cluster.kvctl(&["put", "text", "v"]));
     assert_eq!(run(cluster.kvctl(&["incr", "text"])).status.code(), Some(4));
 }
 
 #[test]
-fn without_a_majority_nothing_is_answered_and_with_it_all_is_there_again() {
+fn requests_fail_without_a_majority_and_succeed_once_it_returns() {
     let mut cluster = start(3);
-    ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
     cluster.nodes[0].kill();
-    ok(cluster.kvctl_via(1, &["-k", "locks", "put", "k", "w"]));
+    run_ok(cluster.kvctl_via(1, &["-k", "locks", "put", "k", "w"]));
     cluster.nodes[2].kill();
     for args in [&["get", "k"][..], &["put", "k", "x", "--blind"], &["incr", "n"]] {
         let args = [&["-k", "locks", "--timeout", "2s"], args].concat();

@@ -9,34 +9,34 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tests::eventually;
-use tests::http::{Answer, ask, connect, say};
+use tests::http::{HttpResponse, connect, send_raw, send_request};
 use tests::process::{Cluster, free_address};
 use tests::siege::frame;
 
 const KEY: &str = "/v1/kv/default/k";
 
-fn get(address: &str, path: &str) -> Answer {
-    ask(address, ("GET", path), &[], b"")
+fn get(address: &str, path: &str) -> HttpResponse {
+    send_request(address, ("GET", path), &[], b"")
 }
 
 #[track_caller]
-fn assert_fails(answer: &Answer, status: u16, outcome: &str) {
+fn assert_fails(answer: &HttpResponse, status: u16, outcome: &str) {
     assert_eq!((answer.status, answer.header("grpc-status")), (status, ""), "{answer:?}");
     assert_eq!(answer.json()["outcome"].as_str().unwrap_or_default(), outcome, "{answer:?}");
 }
 
 /// Sends the start of a request body and never the rest.
-fn stalled_upload(address: &str, (method, path): (&str, &str), headers: &str) -> Answer {
+fn stalled_upload(address: &str, (method, path): (&str, &str), headers: &str) -> HttpResponse {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\ncontent-length: 100\r\n{headers}\r\n\0"
     );
     let mut stream = connect(address);
-    stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
-    say(&mut stream, request.as_bytes(), false)
+    stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
+    send_raw(&mut stream, request.as_bytes(), false)
 }
 
 #[test]
-fn an_upload_that_times_out_is_reported_in_http_with_its_true_outcome() {
+fn timed_out_upload_gets_an_http_error_with_the_correct_outcome() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let timeout = "grpc-timeout: 1S\r\n";
@@ -56,12 +56,13 @@ fn an_upload_that_times_out_is_reported_in_http_with_its_true_outcome() {
 }
 
 #[test]
-fn a_put_with_an_expired_grpc_timeout_gets_a_true_http_response() {
+fn put_with_an_expired_grpc_timeout_gets_an_accurate_http_response() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     for number in 0..20 {
         let path = format!("{KEY}{number}");
-        let put = ask(address, ("PUT", &path), &[("grpc-timeout", "1u")], &[7; 256 * 1024]);
+        let put =
+            send_request(address, ("PUT", &path), &[("grpc-timeout", "1u")], &[7; 256 * 1024]);
         assert_eq!(put.header("grpc-status"), "", "{put:?}");
         match put.status {
             204 => assert_eq!(get(address, &path).status, 200),
@@ -79,12 +80,12 @@ fn the_grpc_content_type_on_an_http_path_is_served_as_http() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let grpc = [("content-type", "application/grpc")];
-    assert_eq!(ask(address, ("PUT", KEY), &grpc, b"v").status, 204);
-    assert_eq!(ask(address, ("GET", KEY), &grpc, b"").body, b"v");
-    let batch = ask(address, ("POST", "/v1/kv/default"), &grpc, br#"{"key":"k"}"#);
+    assert_eq!(send_request(address, ("PUT", KEY), &grpc, b"v").status, 204);
+    assert_eq!(send_request(address, ("GET", KEY), &grpc, b"").body, b"v");
+    let batch = send_request(address, ("POST", "/v1/kv/default"), &grpc, br#"{"key":"k"}"#);
     assert_eq!(batch.json()["values"][0]["value"], "v");
-    assert_fails(&ask(address, ("POST", "/healthz"), &grpc, b""), 405, "not_applied");
-    assert_fails(&ask(address, ("POST", "/nowhere"), &grpc, b""), 404, "not_applied");
+    assert_fails(&send_request(address, ("POST", "/healthz"), &grpc, b""), 405, "not_applied");
+    assert_fails(&send_request(address, ("POST", "/nowhere"), &grpc, b""), 404, "not_applied");
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn grpc_paths_require_the_grpc_content_type() {
     let message = [&[0, 0, 0, 0, put.len() as u8], &put[..]].concat();
     let post = |path, content_type: Option<&str>| {
         let headers = Vec::from_iter(content_type.map(|it| ("content-type", it)));
-        ask(address, ("POST", path), &headers, &message)
+        send_request(address, ("POST", path), &headers, &message)
     };
     for path in [
         "/kvd.v1.Kv/Put",
@@ -150,7 +151,7 @@ fn head_has_no_body_on_any_path() {
     let cluster =
         Cluster::start_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
     let address = &cluster.nodes[0].address;
-    assert_eq!(ask(address, ("PUT", KEY), &[], b"v").status, 204);
+    assert_eq!(send_request(address, ("PUT", KEY), &[], b"v").status, 204);
     let paths = [
         "/healthz",
         "/readyz",
@@ -168,7 +169,7 @@ fn head_has_no_body_on_any_path() {
         for path in paths {
             assert!(!http2_response_is_bodiless(address, "GET", path), "{path}");
             assert!(http2_response_is_bodiless(address, "HEAD", path), "{path}");
-            let (head, get) = (ask(address, ("HEAD", path), &[], b""), get(address, path));
+            let (head, get) = (send_request(address, ("HEAD", path), &[], b""), get(address, path));
             assert_eq!((head.status, head.body.len()), (get.status, 0), "{path}");
             assert_eq!(head.header("content-length"), get.body.len().to_string(), "{path}");
         }
@@ -187,7 +188,7 @@ fn probe(stream: &mut TcpStream) {
 }
 
 #[test(long)]
-fn an_idle_connection_outlives_slow_request_headers() {
+fn slow_request_headers_time_out_but_idle_connections_stay_open() {
     let metrics = free_address();
     let cluster =
         Cluster::start_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
@@ -218,7 +219,7 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
     let cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let address = &cluster.nodes[0].address;
     let counter = "/v1/kv/default/counter";
-    assert_eq!(ask(address, ("PUT", KEY), &[], &[b'v'; 30]).status, 204);
+    assert_eq!(send_request(address, ("PUT", KEY), &[], &[b'v'; 30]).status, 204);
 
     // Unfinished uploads hold all but 28 bytes of the 32 MiB that one address may use.
     let upload = |_| {
@@ -235,12 +236,13 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
     wait_until_refused(KEY);
 
     // The request fits, and its response does not.
-    let batch = ask(address, ("POST", "/v1/kv/default"), &[], br#"{"key":"b","value":"12345"}"#);
+    let batch =
+        send_request(address, ("POST", "/v1/kv/default"), &[], br#"{"key":"b","value":"12345"}"#);
     assert_eq!((batch.status, batch.header("kvd-failed")), (200, ""), "{batch:?}");
 
     uploads.iter_mut().for_each(|stream| stream.write_all(&[0; 6]).unwrap());
     wait_until_refused("/v1/kv/default/b");
-    let add = ask(address, ("POST", &format!("{counter}?add=1000000")), &[], b"");
+    let add = send_request(address, ("POST", &format!("{counter}?add=1000000")), &[], b"");
     assert_eq!((add.status, &add.body[..]), (200, &b"1000000"[..]), "{add:?}");
 }
 
@@ -257,11 +259,11 @@ fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     below.chain([(path.to_owned(), metadata.permissions().mode() & 0o7777)]).collect()
 }
 
-fn accessible_to_others(dir: &Path) -> Vec<PathBuf> {
+fn paths_accessible_to_others(dir: &Path) -> Vec<PathBuf> {
     modes(dir).into_iter().filter(|(_, mode)| mode & 0o077 != 0).map(|(path, _)| path).collect()
 }
 
-fn open_to_others(dir: &Path) {
+fn make_world_readable(dir: &Path) {
     for (path, _) in modes(dir) {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
@@ -273,14 +275,14 @@ fn only_the_owner_can_access_the_data_directory() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     let dir = node.data_dir.clone();
-    assert_eq!(ask(&node.address, ("PUT", KEY), &[], b"v").status, 204);
+    assert_eq!(send_request(&node.address, ("PUT", KEY), &[], b"v").status, 204);
     assert!(node.stop().success());
     assert!(dir.join("audit.jsonl").exists() && modes(&dir.join("store")).len() > 2);
-    assert_eq!(accessible_to_others(&dir), [] as [PathBuf; 0]);
+    assert_eq!(paths_accessible_to_others(&dir), [] as [PathBuf; 0]);
 
-    open_to_others(&dir);
+    make_world_readable(&dir);
     node.start();
-    assert_eq!(accessible_to_others(&dir), [] as [PathBuf; 0]);
+    assert_eq!(paths_accessible_to_others(&dir), [] as [PathBuf; 0]);
     assert_eq!(get(&node.address, KEY).body, b"v");
 
     // An operator's file keeps its mode and stays reachable, and so does the target of a link.
@@ -290,16 +292,21 @@ fn only_the_owner_can_access_the_data_directory() {
     fs::write(&target, "").unwrap();
     let link = dir.join("audit.1.jsonl");
     std::os::unix::fs::symlink(&target, &link).unwrap();
-    open_to_others(&dir);
+    make_world_readable(&dir);
     node.start();
-    let mut open = accessible_to_others(&dir);
+    let mut open = paths_accessible_to_others(&dir);
     open.sort();
     assert_eq!(open, [dir.clone(), link, notes]);
     assert_eq!((mode(&dir), mode(&target)), (0o755, 0o644));
 }
 
 /// Sends a request with a custom `Host` header. A PUT stores `v`.
-fn ask_host(address: &str, host: &str, method: &str, headers: &[(&str, &str)]) -> Answer {
+fn request_with_host(
+    address: &str,
+    host: &str,
+    method: &str,
+    headers: &[(&str, &str)],
+) -> HttpResponse {
     let body = if method == "PUT" { "v" } else { "" };
     let headers: String =
         headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -307,7 +314,7 @@ fn ask_host(address: &str, host: &str, method: &str, headers: &[(&str, &str)]) -
         "{method} {KEY} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n{body}",
         body.len()
     );
-    say(&mut connect(address), request.as_bytes(), false)
+    send_raw(&mut connect(address), request.as_bytes(), false)
 }
 
 #[test]
@@ -315,7 +322,7 @@ fn cross_origin_requests_are_rejected() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let batch = |headers: &[(&str, &str)]| {
-        ask(address, ("POST", "/v1/kv/default"), headers, br#"{"key":"k","value":"v"}"#)
+        send_request(address, ("POST", "/v1/kv/default"), headers, br#"{"key":"k","value":"v"}"#)
     };
     for headers in [
         &[("origin", "http://other.example")][..],
@@ -328,11 +335,11 @@ fn cross_origin_requests_are_rejected() {
         assert_fails(&batch(headers), 403, "not_applied");
     }
     let preflight = [("origin", "http://other.example"), ("access-control-request-method", "PUT")];
-    let preflight = ask(address, ("OPTIONS", KEY), &preflight, b"");
+    let preflight = send_request(address, ("OPTIONS", KEY), &preflight, b"");
     assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (403, ""));
     let read = |destination| {
         let headers = [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", destination)];
-        ask(address, ("GET", KEY), &headers, b"")
+        send_request(address, ("GET", KEY), &headers, b"")
     };
     assert_fails(&read("script"), 403, "");
     assert_eq!(read("document").status, 404, "a link can be followed, and nothing was stored");
@@ -359,24 +366,24 @@ fn a_configured_origin_gets_cors_responses() {
         ("access-control-request-method", "PUT"),
         ("access-control-request-headers", "kvd-context,kvd-ttl"),
     ];
-    let preflight = ask(address, ("OPTIONS", KEY), &headers, b"");
+    let preflight = send_request(address, ("OPTIONS", KEY), &headers, b"");
     assert_eq!(preflight.status, 204);
     assert_eq!(preflight.header("access-control-allow-methods"), "PUT");
     assert_eq!(preflight.header("access-control-allow-headers"), "kvd-context,kvd-ttl");
 
     let headers = [origin, ("sec-fetch-site", "cross-site")];
-    let put = ask(address, ("PUT", KEY), &headers, b"v");
+    let put = send_request(address, ("PUT", KEY), &headers, b"v");
     let exposed: Vec<&str> = put.header("access-control-expose-headers").split(", ").collect();
     assert!(
         put.status == 204 && exposed.contains(&"kvd-context") && exposed.contains(&"etag"),
         "{put:?}"
     );
-    let error = ask(address, ("GET", "/v1/kv/unknown/k"), &headers, b"");
+    let error = send_request(address, ("GET", "/v1/kv/unknown/k"), &headers, b"");
     for answer in [preflight, put, error] {
         assert_eq!(answer.header("access-control-allow-origin"), origin.1, "{answer:?}");
     }
     let lookalike = [("origin", "https://app.example.other.example")];
-    assert_fails(&ask(address, ("PUT", KEY), &lookalike, b"v"), 403, "not_applied");
+    assert_fails(&send_request(address, ("PUT", KEY), &lookalike, b"v"), 403, "not_applied");
 }
 
 #[test]
@@ -390,19 +397,19 @@ fn dns_rebinding_is_rejected_and_other_clients_may_use_any_host() {
     let rebound = "rebound.example:7400";
     let browser = [("accept-language", "en"), ("accept-encoding", "gzip, deflate")];
     let write = [("origin", "http://rebound.example:7400"), ("x-forwarded-host", "localhost")];
-    assert_fails(&ask_host(address, rebound, "PUT", &write), 403, "not_applied");
-    assert_fails(&ask_host(address, rebound, "GET", &browser), 403, "");
-    assert_fails(&ask_host(&metrics, rebound, "GET", &browser), 403, "");
+    assert_fails(&request_with_host(address, rebound, "PUT", &write), 403, "not_applied");
+    assert_fails(&request_with_host(address, rebound, "GET", &browser), 403, "");
+    assert_fails(&request_with_host(&metrics, rebound, "GET", &browser), 403, "");
 
-    assert_eq!(ask_host(address, rebound, "PUT", &[]).status, 204);
+    assert_eq!(request_with_host(address, rebound, "PUT", &[]).status, 204);
     let powershell = [("user-agent", "Mozilla/5.0 PowerShell/7.4"), browser[1]];
     let node_js = [("accept-language", "*"), browser[1], ("sec-fetch-mode", "cors")];
     let behind_https_proxy = [browser[0], browser[1], ("sec-fetch-site", "same-origin")];
     for headers in [&[][..], &powershell, &node_js, &behind_https_proxy] {
-        assert_eq!(ask_host(address, rebound, "GET", headers).body, b"v", "{headers:?}");
+        assert_eq!(request_with_host(address, rebound, "GET", headers).body, b"v", "{headers:?}");
     }
     for host in [address, "localhost:7400", "kvd_upstream", "kv.example:7400"] {
-        let answer = ask_host(address, host, "GET", &browser);
+        let answer = request_with_host(address, host, "GET", &browser);
         assert_eq!(answer.body, b"v", "{host}");
         assert_eq!(answer.header("cross-origin-resource-policy"), "same-origin");
     }
@@ -414,7 +421,7 @@ mod panics {
     use super::*;
     use proto::v1::{ErrorCode, GetRequest, Outcome};
     use std::os::unix::process::ExitStatusExt;
-    use tests::process::{Node, ok, text};
+    use tests::process::{Node, run_ok, text};
 
     fn start(count: usize) -> Cluster {
         let cluster = Cluster::start_with(count, |node| {
@@ -432,8 +439,8 @@ mod panics {
         count.unwrap().parse().unwrap()
     }
 
-    fn put(node: &Node, path: &str) -> Answer {
-        ask(&node.address, ("PUT", &format!("/v1/kv/{path}")), &[], b"v")
+    fn put(node: &Node, path: &str) -> HttpResponse {
+        send_request(&node.address, ("PUT", &format!("/v1/kv/{path}")), &[], b"v")
     }
 
     /// Checks that every node has logged each of its panics, still serves, and stops cleanly.
@@ -454,11 +461,11 @@ mod panics {
         let node = &cluster.nodes[0];
         let (key, path) = ("panic-at-coordinator", "/v1/kv/default/panic-at-coordinator");
         for method in ["PUT", "DELETE"] {
-            assert_fails(&ask(&node.address, (method, path), &[], b""), 504, "unknown");
+            assert_fails(&send_request(&node.address, (method, path), &[], b""), 504, "unknown");
         }
         assert_fails(&get(&node.address, path), 500, "");
         let batch = format!(r#"{{"key":"{key}","value":"v"}}"#);
-        let batch = ask(&node.address, ("POST", "/v1/kv/default"), &[], batch.as_bytes());
+        let batch = send_request(&node.address, ("POST", "/v1/kv/default"), &[], batch.as_bytes());
         assert_fails(&batch, 504, "unknown");
 
         let mut kv = cluster.client(0).kv();
@@ -481,10 +488,10 @@ mod panics {
     }
 
     #[test]
-    fn panics_on_peers_and_after_the_response_stop_no_node() {
+    fn panics_on_peers_or_after_the_response_do_not_stop_nodes() {
         let cluster = start(3);
         let total = || cluster.nodes.iter().map(panic_count).sum::<usize>();
-        ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
+        run_ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
 
         // The key's only replica stores it, and the other two nodes forward it.
         let mut statuses: Vec<u16> = cluster
@@ -519,7 +526,7 @@ mod panics {
         let write = PutRequest { key: "panic-at-storage".into(), ..Default::default() };
         cluster.block_on(cluster.client(0).kv().put(write)).unwrap_err();
         let node = &mut cluster.nodes[0];
-        assert_eq!(node.wait_for_end().signal(), Some(rustix::process::Signal::ABORT.as_raw()));
+        assert_eq!(node.wait_for_exit().signal(), Some(rustix::process::Signal::ABORT.as_raw()));
         assert!(node.log().contains("injected panic at storage"), "{}", node.log());
     }
 }

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use tests::PATIENCE;
-use tests::http::ask;
-use tests::process::{Cluster, free_address, ok, text};
+use tests::WAIT_TIMEOUT;
+use tests::http::send_request;
+use tests::process::{Cluster, free_address, run_ok, text};
 use tests::requirements::{Requirement, optional_tool};
 use tests::sources::{read, root};
 
 /// Scrapes `/metrics` and returns the samples, keyed by name and labels as exported.
 fn scrape(address: &str) -> BTreeMap<String, f64> {
-    let answer = ask(address, ("GET", "/metrics"), &[], b"");
+    let answer = send_request(address, ("GET", "/metrics"), &[], b"");
     assert_eq!(answer.status, 200, "{answer:?}");
     assert!(answer.header("content-type").starts_with("application/openmetrics-text"));
     let page = text(&answer.body);
@@ -34,14 +34,14 @@ fn family(sample: &str) -> String {
 }
 
 /// Returns every word in a text that looks like one of kvd's metric names.
-fn named(text: &str) -> BTreeSet<String> {
+fn metric_names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|word| word.starts_with("kvd_") || word.starts_with("process_"));
     ours.map(family).collect()
 }
 
 #[test]
-fn requests_are_counted_where_the_client_asked_and_peers_by_name() {
+fn coordinator_counts_requests_and_labels_peers_by_name() {
     let metrics = free_address();
     let mut cluster = Cluster::start_with(3, |node| {
         if node.name == "n1" {
@@ -49,10 +49,10 @@ fn requests_are_counted_where_the_client_asked_and_peers_by_name() {
         }
     });
     for key in ["a", "b", "c"] {
-        ok(cluster.kvctl_via(0, &["put", key, "v", "--blind"]));
+        run_ok(cluster.kvctl_via(0, &["put", key, "v", "--blind"]));
     }
-    ask(&cluster.nodes[0].address, ("GET", "/v1/kv/default/a"), &[], b"");
-    ask(&cluster.nodes[0].address, ("GET", "/v1/kv/nowhere/a"), &[], b"");
+    send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/default/a"), &[], b"");
+    send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/nowhere/a"), &[], b"");
     cluster.nodes[2].kill();
     tests::eventually("n3 to be down", || {
         let found = scrape(&metrics);
@@ -70,21 +70,21 @@ fn requests_are_counted_where_the_client_asked_and_peers_by_name() {
     assert!(found[r#"kvd_peer_up{peer="n2"}"#] == 1.0 && found["kvd_log_writes_total"] >= 3.0);
     assert!(found["process_cpu_seconds_total"] > 0.0);
     // The metrics port does not serve the key-value API.
-    assert_eq!(ask(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
-    assert_eq!(ask(&metrics, ("GET", "/readyz"), &[], b"").status, 200);
+    assert_eq!(send_request(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
+    assert_eq!(send_request(&metrics, ("GET", "/readyz"), &[], b"").status, 200);
     // A peer that connects to the metrics port by mistake is disconnected.
     let mut lost = TcpStream::connect(&metrics).unwrap();
-    lost.set_read_timeout(Some(PATIENCE)).unwrap();
+    lost.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     lost.write_all(b"\0kvd link 1\n").unwrap();
     assert_eq!(lost.read(&mut [0]).unwrap(), 0, "the connection must be closed");
 }
 
 #[test]
-fn docs_alerts_and_dashboard_name_what_there_is() {
+fn docs_alerts_and_dashboard_match_the_exported_metrics() {
     let cluster = Cluster::start(1);
-    ok(cluster.kvctl(&["put", "k", "v"]));
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
     // Metric families are declared even before they have samples.
-    let page = text(&ask(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body);
+    let page = text(&send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body);
     let declared = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let there: BTreeSet<String> = declared
         .map(|line| {
@@ -92,11 +92,11 @@ fn docs_alerts_and_dashboard_name_what_there_is() {
             if kind == "counter" { format!("{name}_total") } else { name.to_owned() }
         })
         .collect();
-    let documented = named(&read("docs/metrics.md"));
+    let documented = metric_names(&read("docs/metrics.md"));
     let only_with_tls = BTreeSet::from(["kvd_certificate_expiry_timestamp_seconds".to_owned()]);
     assert_eq!(documented, &there | &only_with_tls);
     for file in ["kvd/packaging/monitoring/alerts.yml", "kvd/packaging/monitoring/dashboard.json"] {
-        let used = named(&read(file));
+        let used = metric_names(&read(file));
         assert!(
             !used.is_empty() && used.is_subset(&documented),
             "{file}: {:?}",

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::http::ask;
+use tests::http::send_request;
 use tests::process::Cluster;
-use tests::requirements::{Requirement, Unmet};
+use tests::requirements::{Requirement, UnmetRequirement};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -22,19 +22,19 @@ const PARENT: &str = "00f067aa0ba902b7";
 /// The fields of `opentelemetry.proto.collector.trace.v1.ExportTraceServiceRequest` that the tests
 /// inspect.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Export {
+struct ExportRequest {
     #[prost(message, repeated, tag = "1")]
-    of_resources: Vec<OfResource>,
+    resource_spans: Vec<ResourceSpans>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct OfResource {
+struct ResourceSpans {
     #[prost(message, repeated, tag = "2")]
-    of_scopes: Vec<OfScope>,
+    scope_spans: Vec<ScopeSpans>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct OfScope {
+struct ScopeSpans {
     #[prost(message, repeated, tag = "2")]
     spans: Vec<Span>,
 }
@@ -46,7 +46,7 @@ struct Span {
     #[prost(bytes = "vec", tag = "2")]
     id: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
-    under: Vec<u8>,
+    parent_id: Vec<u8>,
     #[prost(string, tag = "5")]
     name: String,
 }
@@ -70,17 +70,17 @@ impl Service<http::Request<Body>> for Collector {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let this = self.clone();
-        let codec = ProstCodec::<(), Export>::default();
+        let codec = ProstCodec::<(), ExportRequest>::default();
         Box::pin(async move { Ok(Grpc::new(codec).unary(this, request).await) })
     }
 }
 
-impl UnaryService<Export> for Collector {
+impl UnaryService<ExportRequest> for Collector {
     type Response = ();
     type Future = std::future::Ready<Result<Response<()>, Status>>;
 
-    fn call(&mut self, told: Request<Export>) -> Self::Future {
-        let scopes = told.into_inner().of_resources.into_iter().flat_map(|it| it.of_scopes);
+    fn call(&mut self, exported: Request<ExportRequest>) -> Self::Future {
+        let scopes = exported.into_inner().resource_spans.into_iter().flat_map(|it| it.scope_spans);
         self.0.lock().unwrap().extend(scopes.flat_map(|it| it.spans));
         std::future::ready(Ok(Response::new(())))
     }
@@ -96,7 +96,7 @@ const OTLP: Requirement = Requirement {
             return Ok(());
         }
         assert!(std::env::var_os("KVD_OTLP").is_none(), "kvd is built without the otlp feature");
-        Err(Unmet::because("build with --features kvd/otlp"))
+        Err(UnmetRequirement::new("build with --features kvd/otlp"))
     },
 };
 
@@ -112,7 +112,8 @@ fn exports_spans(cluster: &Cluster) -> bool {
     eventually("the node to log whether it exports spans", || {
         let log = cluster.nodes[0].log();
         let is_disabled = log.contains("built without the otlp feature");
-        (is_disabled || log.contains("exporting spans to the OTLP collector")).then_some(!is_disabled)
+        (is_disabled || log.contains("exporting spans to the OTLP collector"))
+            .then_some(!is_disabled)
     })
 }
 
@@ -120,16 +121,16 @@ fn put(cluster: &Cluster, key: &str, flags: &str) {
     let path = format!("/v1/kv/default/{key}?w=3");
     let traced = format!("00-{TRACE}-{PARENT}-{flags}");
     let node = &cluster.nodes[0].address;
-    assert_eq!(ask(node, ("PUT", &path), &[("traceparent", &traced)], b"v").status, 204);
+    assert_eq!(send_request(node, ("PUT", &path), &[("traceparent", &traced)], b"v").status, 204);
 }
 
 #[test(needs(OTLP))]
-fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
+fn collector_receives_coordinator_span_with_replica_child_spans() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let cluster = cluster(3, &listener);
     assert!(exports_spans(&cluster));
     let collector = Collector::default();
-    let told = Arc::clone(&collector.0);
+    let exported = Arc::clone(&collector.0);
     listener.set_nonblocking(true).unwrap();
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -144,22 +145,25 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     put(&cluster, "not-recorded", "00");
     put(&cluster, "recorded", "01");
     let hex = proto::format::hex;
-    let (asked, spans) =
-        eventually("both replica spans to be exported as children of the coordinator's span", || {
-            let spans = told.lock().unwrap().clone();
-            let asked = spans.iter().find(|span| span.name == "put")?.clone();
-            let writes = spans.iter().filter(|span| span.name == "write" && span.under == asked.id);
-            (writes.count() == 2).then_some((asked, spans))
-        });
-    assert_eq!(hex(&asked.under), PARENT);
+    let (root_span, spans) = eventually(
+        "both replica spans to be exported as children of the coordinator's span",
+        || {
+            let spans = exported.lock().unwrap().clone();
+            let root_span = spans.iter().find(|span| span.name == "put")?.clone();
+            let writes =
+                spans.iter().filter(|span| span.name == "write" && span.parent_id == root_span.id);
+            (writes.count() == 2).then_some((root_span, spans))
+        },
+    );
+    assert_eq!(hex(&root_span.parent_id), PARENT);
     assert!(spans.iter().all(|span| hex(&span.trace) == TRACE), "{spans:?}");
     // Spans of the unsampled request would have arrived by now, because it was sent first.
-    let mut others = spans.iter().filter(|span| span.id != asked.id);
-    assert!(others.all(|span| span.under == asked.id), "{spans:?}");
+    let mut others = spans.iter().filter(|span| span.id != root_span.id);
+    assert!(others.all(|span| span.parent_id == root_span.id), "{spans:?}");
 }
 
 #[test(needs(OTLP))]
-fn a_collector_that_hangs_delays_no_request() {
+fn unresponsive_collector_does_not_delay_requests() {
     // The collector accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let cluster = cluster(3, &listener);

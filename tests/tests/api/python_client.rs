@@ -8,7 +8,7 @@ use tests::requirements::python;
 #[test(needs(PYTHON_GRPC))]
 fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
     let python = python();
-    let cluster = Cluster::secured_with(3, |_| {});
+    let cluster = Cluster::start_tls_with(3, |_| {});
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = &cluster.files;
     let ran = Command::new(python)
@@ -18,7 +18,10 @@ fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
         .args([&files.ca, &files.cert, &files.key].map(|file| file.clone().unwrap()))
         .output()
         .unwrap();
-    let said = text(&ran.stdout) + &text(&ran.stderr);
-    assert!(ran.status.success() && said.contains("delete errors: ok"), "{said}");
-    assert!(said.contains("speaks TLS: connect over https"), "a plaintext client must get a hint to use TLS");
+    let printed = text(&ran.stdout) + &text(&ran.stderr);
+    assert!(ran.status.success() && printed.contains("delete errors: ok"), "{printed}");
+    assert!(
+        printed.contains("speaks TLS: connect over https"),
+        "a plaintext client must get a hint to use TLS"
+    );
 }

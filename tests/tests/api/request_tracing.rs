@@ -3,12 +3,12 @@
 use proto::v1::GetRequest;
 use rustix::process::Signal;
 use tests::eventually;
-use tests::http::ask;
-use tests::process::{Cluster, Node, ok};
+use tests::http::send_request;
+use tests::process::{Cluster, Node, run_ok};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-fn line(node: &Node, words: &[&str]) -> String {
+fn wait_for_log_line(node: &Node, words: &[&str]) -> String {
     eventually(&format!("{words:?} in the log"), || {
         let log = node.log();
         let mut lines = log.lines().filter(|line| words.iter().all(|word| line.contains(word)));
@@ -17,18 +17,20 @@ fn line(node: &Node, words: &[&str]) -> String {
 }
 
 #[test]
-fn a_slow_request_is_logged_with_its_trace_and_with_who_was_slow() {
+fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     let cluster =
         Cluster::start_with(3, |node| node.env.push(("KVD_LOG_SLOW_MS", "300".to_owned())));
     let node = &cluster.nodes[0];
     let traced = format!("00-{TRACE}-00f067aa0ba902b7-01");
-    let put = |path: &str| ask(&node.address, ("PUT", path), &[("traceparent", &traced)], b"v");
+    let put =
+        |path: &str| send_request(&node.address, ("PUT", path), &[("traceparent", &traced)], b"v");
     assert_eq!(put("/v1/kv/default/quick?w=3").status, 204);
     cluster.nodes[2].signal(Signal::STOP);
     assert_eq!(put("/v1/kv/default/slow?w=3&timeout=600ms").status, 504);
-    let told = line(node, &["slow put", "key=\"slow\""]);
-    for words in [TRACE, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="] {
-        assert!(told.contains(words), "{words}: {told}");
+    let logged = wait_for_log_line(node, &["slow put", "key=\"slow\""]);
+    for words in [TRACE, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="]
+    {
+        assert!(logged.contains(words), "{words}: {logged}");
     }
 
     let client = cluster.client(0);
@@ -37,13 +39,13 @@ fn a_slow_request_is_logged_with_its_trace_and_with_who_was_slow() {
     let mut get = tonic::Request::new(get);
     get.metadata_mut().insert("traceparent", traced.parse().unwrap());
     assert!(cluster.block_on(async { client.kv().get(get).await }).is_err());
-    assert!(line(node, &["slow get"]).contains(TRACE));
+    assert!(wait_for_log_line(node, &["slow get"]).contains(TRACE));
     cluster.nodes[2].signal(Signal::CONT);
     assert!(!node.log().contains("key=\"quick\""), "a fast request must not be logged");
 }
 
 #[test]
-fn who_took_part_is_told_to_those_alone_who_ask() {
+fn replica_details_are_returned_only_with_explain() {
     let cluster = Cluster::start(3);
     let client = cluster.client(0);
     let get = |explain| {
@@ -56,29 +58,29 @@ fn who_took_part_is_told_to_those_alone_who_ask() {
 }
 
 #[test]
-fn what_other_nodes_do_for_a_request_is_logged_there_with_its_trace() {
+fn replicas_log_slow_work_with_the_trace_id_of_the_request() {
     // Each key has two replicas among three nodes, so one node has to forward the put.
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_LOG_SLOW_MS", "1".to_owned())));
-    ok(cluster.kvctl(&["keyspaces", "create", "pairs", "--n", "2", "--conflicts", "newest"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "pairs", "--n", "2", "--conflicts", "newest"]));
     let value = vec![b'v'; 6 << 20]; // too large to be synced within a millisecond
     for (node, number) in cluster.nodes.iter().zip(1..) {
         let trace = format!("{number:032x}");
         let traced = format!("00-{trace}-00f067aa0ba902b7-01");
         let path = "/v1/kv/pairs/large";
-        let stored = ask(&node.address, ("PUT", path), &[("traceparent", &traced)], &value);
+        let stored =
+            send_request(&node.address, ("PUT", path), &[("traceparent", &traced)], &value);
         assert_eq!(stored.status, 204, "{stored:?}");
-        let told = eventually("the other replica to log its slow write", || {
+        let logged = eventually("the other replica to log its slow write", || {
             let others = cluster.nodes.iter().filter(|it| it.name != node.name);
             let logs: Vec<String> = others.map(Node::log).collect();
             let mut lines = logs.iter().flat_map(|log| log.lines());
-            let is_told = |line: &&str| line.contains(&trace) && line.contains("slow write for n");
-            lines.find(is_told).map(str::to_owned)
+            let is_slow_write =
+                |line: &&str| line.contains(&trace) && line.contains("slow write for n");
+            lines.find(is_slow_write).map(str::to_owned)
         });
-        assert_eq!(told.matches(&trace).count(), 1, "{told}");
-        for words in
-            ["queued; local disk ", "keyspace=\"pairs\"", "key=\"large\"", "took_ms="]
-        {
-            assert!(told.contains(words), "{words}: {told}");
+        assert_eq!(logged.matches(&trace).count(), 1, "{logged}");
+        for words in ["queued; local disk ", "keyspace=\"pairs\"", "key=\"large\"", "took_ms="] {
+            assert!(logged.contains(words), "{words}: {logged}");
         }
     }
     let passed_on =

@@ -4,12 +4,12 @@ use rustix::process::Signal;
 use std::io::Write;
 use std::time::SystemTime;
 use tests::eventually;
-use tests::http::{self, Answer, ask};
-use tests::process::{Cluster, Node, ok, run, text};
+use tests::http::{self, HttpResponse, send_request};
+use tests::process::{Cluster, Node, run, run_ok, text};
 
-fn with_locks() -> Cluster {
+fn start_with_locks_keyspace() -> Cluster {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     cluster
 }
 
@@ -18,29 +18,35 @@ fn id(number: u128) -> String {
     format!("{:032x}", number.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
 }
 
-fn post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Answer {
-    ask(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
+fn post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+    send_request(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
 }
 
 /// Sends a request for a key in the `locks` keyspace.
-fn request(node: &Node, method: &str, key: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+fn request(
+    node: &Node,
+    method: &str,
+    key: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> HttpResponse {
     let separator = if key.contains('?') { '&' } else { '?' };
     let path = format!("/v1/kv/locks/{key}{separator}timeout=30s");
-    ask(&node.address, (method, &path), headers, body.as_bytes())
+    send_request(&node.address, (method, &path), headers, body.as_bytes())
 }
 
 fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }
 
-fn sum(answer: &Answer) -> u128 {
+fn sum(answer: &HttpResponse) -> u128 {
     assert_eq!(answer.status, 200, "{}", text(&answer.body));
     text(&answer.body).parse().unwrap()
 }
 
 #[test]
-fn a_register_knows_its_last_requests_and_never_repeats_an_older_one() {
-    let cluster = with_locks();
+fn linearizable_key_deduplicates_recent_requests_and_never_reapplies_older_ones() {
+    let cluster = start_with_locks_keyspace();
     let add = |number, retry| {
         let headers = [("kvd-request-id", &id(number)[..]), ("kvd-retry", retry)];
         post(&cluster, number as usize % 3, "locks/n?add=1&timeout=30s", &headers)
@@ -55,13 +61,14 @@ fn a_register_knows_its_last_requests_and_never_repeats_an_older_one() {
 }
 
 #[test]
-fn what_was_forwarded_to_a_frozen_replica_is_not_said_to_be_unapplied() {
-    let cluster = with_locks();
+fn write_forwarded_to_a_paused_replica_is_not_reported_as_not_applied() {
+    let cluster = start_with_locks_keyspace();
     let others = |signal| cluster.nodes[1..].iter().for_each(|node| node.signal(signal));
     let node = &cluster.nodes[0].address;
     others(Signal::STOP);
-    let answers: Vec<Answer> = std::thread::scope(|scope| {
-        let put = |key| ask(node, ("PUT", &format!("/v1/kv/locks/{key}?timeout=1s")), &[], b"v");
+    let answers: Vec<HttpResponse> = std::thread::scope(|scope| {
+        let put =
+            |key| send_request(node, ("PUT", &format!("/v1/kv/locks/{key}?timeout=1s")), &[], b"v");
         let all: Vec<_> = (0..12).map(|key| scope.spawn(move || put(key))).collect();
         all.into_iter().map(|it| it.join().unwrap()).collect()
     });
@@ -69,7 +76,7 @@ fn what_was_forwarded_to_a_frozen_replica_is_not_said_to_be_unapplied() {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     for (key, answer) in answers.iter().enumerate() {
         let found = eventually("a majority to respond", || {
-            let got = ask(node, ("GET", &format!("/v1/kv/locks/{key}")), &[], b"");
+            let got = send_request(node, ("GET", &format!("/v1/kv/locks/{key}")), &[], b"");
             Some(got.status).filter(|status| *status < 500)
         });
         match answer.status {
@@ -80,13 +87,13 @@ fn what_was_forwarded_to_a_frozen_replica_is_not_said_to_be_unapplied() {
 }
 
 #[test]
-fn who_was_refused_a_lock_does_not_get_it_when_a_frozen_replica_wakes() {
-    let cluster = with_locks();
+fn rejected_lock_request_is_not_applied_when_a_paused_replica_resumes() {
+    let cluster = start_with_locks_keyspace();
     let node = &cluster.nodes[0].address;
     let all = |method, headers: &[(&str, &str)], timeout| -> Vec<u16> {
         let one = |key| {
             let path = format!("/v1/kv/locks/{key}?timeout={timeout}");
-            ask(node, (method, &path), headers, b"").status
+            send_request(node, (method, &path), headers, b"").status
         };
         std::thread::scope(|scope| {
             let all: Vec<_> = (0..12).map(|key| scope.spawn(move || one(key))).collect();
@@ -100,14 +107,17 @@ fn who_was_refused_a_lock_does_not_get_it_when_a_frozen_replica_wakes() {
     cluster.nodes[1].signal(Signal::CONT);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     for (refused, found) in refused.into_iter().zip(all("GET", &[], "30s")) {
-        assert!(refused == 504 || found == 404, "the put returned {refused}, but a later get returned {found}");
+        assert!(
+            refused == 504 || found == 404,
+            "the put returned {refused}, but a later get returned {found}"
+        );
     }
 }
 
 #[test]
-fn an_addition_counts_once_at_every_replica_that_was_sent_it() {
+fn retried_increment_counts_once_at_every_replica() {
     let cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
     let add = |via, number| {
         sum(&post(&cluster, via, "all/n?add=1&timeout=30s", &[("kvd-request-id", &id(number))]))
     };
@@ -116,9 +126,9 @@ fn an_addition_counts_once_at_every_replica_that_was_sent_it() {
 }
 
 #[test]
-fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
+fn increment_retried_on_both_sides_of_a_partition_loses_no_other_increment() {
     let mut cluster = Cluster::start(2);
-    ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "2", "--r", "1", "--w", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "2", "--r", "1", "--w", "1"]));
     tests::topology::wait_until_level_active(&cluster);
     let add = |cluster: &Cluster, via, by: u32, number| {
         let path = format!("one/n?add={by}&timeout=30s");
@@ -131,14 +141,16 @@ fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
     assert_eq!((add(&cluster, 1, 100, 2), add(&cluster, 1, 1, 3)), (100, 101));
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let both = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
+    let both = send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
     assert_eq!(sum(&both), 202);
-    eventually("the counter to include both shards", || (add(&cluster, 0, 0, 4) == 202).then_some(()));
+    eventually("the counter to include both shards", || {
+        (add(&cluster, 0, 0, 4) == 202).then_some(())
+    });
 }
 
 #[test]
 fn only_one_put_with_the_context_of_a_missing_key_succeeds() {
-    let cluster = with_locks();
+    let cluster = start_with_locks_keyspace();
     let [n1, n2, n3] = &cluster.nodes[..] else { unreachable!() };
     let missing = request(n1, "GET", "k", &[], "");
     assert_eq!(missing.status, 404);
@@ -152,7 +164,7 @@ fn only_one_put_with_the_context_of_a_missing_key_succeeds() {
 
 #[test]
 fn a_request_with_a_lower_id_is_applied_or_unknown_but_never_dropped() {
-    let cluster = with_locks();
+    let cluster = start_with_locks_keyspace();
     let add = |key: &str, id: String| {
         request(&cluster.nodes[0], "POST", &format!("{key}?add=1"), &[("kvd-request-id", &id)], "")
     };
@@ -165,8 +177,8 @@ fn a_request_with_a_lower_id_is_applied_or_unknown_but_never_dropped() {
 }
 
 #[test]
-fn a_delayed_attempt_has_no_effect_after_its_retry_was_answered() {
-    let cluster = with_locks();
+fn delayed_attempt_has_no_effect_after_its_retry_completed() {
+    let cluster = start_with_locks_keyspace();
     let [n1, n2, _] = &cluster.nodes[..] else { unreachable!() };
     let (delete, acquire) = (id(1), id(2));
     // Each first attempt stays in flight, because the node has received all but its last line.
@@ -178,7 +190,7 @@ fn a_delayed_attempt_has_no_effect_after_its_retry_was_answered() {
              content-length: 0\r\nkvd-request-id: {id}\r\n{condition}"
         );
         stream.write_all(head.as_bytes()).unwrap();
-        move || http::say(&mut stream, b"\r\n", false).status
+        move || http::send_raw(&mut stream, b"\r\n", false).status
     };
     let mut delayed = begin("DELETE", "k", &delete);
     assert_eq!(request(n2, "DELETE", "k", &[("kvd-request-id", &delete)], "").status, 204);
@@ -197,12 +209,13 @@ fn a_delayed_attempt_has_no_effect_after_its_retry_was_answered() {
 #[test]
 fn a_retry_after_tombstone_collection_is_not_applied_again() {
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_GC_AFTER", "1s".into())));
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     let node = &cluster.nodes[0];
     let retry = [("kvd-request-id", &id(1)[..]), ("kvd-retry", "true")];
     assert_eq!(request(node, "PUT", "k", &retry[..1], "v").status, 204);
     assert_eq!(request(node, "DELETE", "k", &[], "").status, 204);
-    let is_collected = |on: &Node| cluster.copy_in("locks", 0, &on.name, b"k").copies.is_empty();
+    let is_collected =
+        |on: &Node| cluster.read_copy_in("locks", 0, &on.name, b"k").copies.is_empty();
     eventually("the tombstone to be collected", || {
         cluster.nodes.iter().all(is_collected).then_some(())
     });
@@ -215,8 +228,8 @@ fn a_retry_after_tombstone_collection_is_not_applied_again() {
 }
 
 #[test]
-fn an_expiry_counts_from_its_own_write() {
-    let cluster = with_locks();
+fn expiry_is_measured_from_the_latest_write() {
+    let cluster = start_with_locks_keyspace();
     let node = &cluster.nodes[0];
     for _ in 0..3 {
         let previous_ms = now_ms();
@@ -232,7 +245,15 @@ fn an_expiry_counts_from_its_own_write() {
 #[test]
 fn a_linearizable_keyspace_honours_its_ttl_and_quorum_options() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable", "--ttl", "1h"]));
+    run_ok(cluster.kvctl(&[
+        "keyspaces",
+        "create",
+        "locks",
+        "--mode",
+        "linearizable",
+        "--ttl",
+        "1h",
+    ]));
     assert_eq!(sum(&request(&cluster.nodes[0], "POST", "n?add=1", &[], "")), 1);
     assert_ne!(request(&cluster.nodes[0], "GET", "n", &[], "").header("kvd-expires-at-ms"), "");
     cluster.nodes[2].kill();
@@ -249,7 +270,7 @@ fn a_linearizable_keyspace_honours_its_ttl_and_quorum_options() {
 #[test]
 fn kvctl_puts_a_key_whose_replicas_are_all_down() {
     let mut cluster = Cluster::start(2);
-    ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "1"]));
     cluster.nodes[1].kill();
     cluster.wait_until_up(0, &["n1"]);
     let kvctl = |args: &[&str]| run(cluster.kvctl_via(0, &[&["-k", "one"], args].concat()));
@@ -262,8 +283,8 @@ fn kvctl_puts_a_key_whose_replicas_are_all_down() {
 
 /// A list that merely picked the newest copy could show a proposal that was never decided.
 #[test]
-fn a_list_decides_a_key_on_which_the_replicas_disagree() {
-    let mut cluster = with_locks();
+fn list_runs_consensus_on_a_key_whose_replicas_disagree() {
+    let mut cluster = start_with_locks_keyspace();
     assert_eq!(request(&cluster.nodes[0], "PUT", "k?w=3", &[], "old").status, 204);
     cluster.nodes.iter_mut().for_each(|node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
     cluster.nodes.iter_mut().for_each(Node::kill);
@@ -274,9 +295,14 @@ fn a_list_decides_a_key_on_which_the_replicas_disagree() {
     cluster.nodes[1].kill();
     cluster.nodes[2].start();
     let list = eventually("a complete list", || {
-        let list = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/locks?complete=true"), &[], b"");
+        let list = send_request(
+            &cluster.nodes[0].address,
+            ("GET", "/v1/kv/locks?complete=true"),
+            &[],
+            b"",
+        );
         Some(list).filter(|list| list.status == 200)
     });
     assert_eq!(list.json()["values"][0]["value"], "new");
-    assert_eq!(cluster.copy_in("locks", 2, "n3", b"k").copies[0].value, "new");
+    assert_eq!(cluster.read_copy_in("locks", 2, "n3", b"k").copies[0].value, "new");
 }

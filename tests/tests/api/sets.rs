@@ -1,98 +1,103 @@
 //! `kvctl sadd`, `srem` and `smembers` on real clusters.
 
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 use tests::topology::json;
 
 /// Starts a cluster with a keyspace for sets.
 fn start(count: usize, policy: &[&str]) -> Cluster {
     let cluster = Cluster::start(count);
-    create(&cluster, "sets", policy);
+    create_keyspace(&cluster, "sets", policy);
     cluster
 }
 
-fn create(cluster: &Cluster, name: &str, policy: &[&str]) {
-    ok(cluster.kvctl(&[&["keyspaces", "create", name, "--group-by", "/"], policy].concat()));
+fn create_keyspace(cluster: &Cluster, name: &str, policy: &[&str]) {
+    run_ok(cluster.kvctl(&[&["keyspaces", "create", name, "--group-by", "/"], policy].concat()));
 }
 
 /// Runs a command in the `sets` keyspace through one node, and returns its output.
-fn by(cluster: &Cluster, via: usize, args: &[&str]) -> String {
-    text(&ok(cluster.kvctl_via(via, &[&["-k", "sets"], args].concat())))
+fn kvctl_output(cluster: &Cluster, via: usize, args: &[&str]) -> String {
+    text(&run_ok(cluster.kvctl_via(via, &[&["-k", "sets"], args].concat())))
 }
 
 /// Asserts that a command fails with this exit code, and returns its standard error.
-fn refused(cluster: &Cluster, exit: i32, args: &[&str]) -> String {
+fn expect_failure(cluster: &Cluster, exit: i32, args: &[&str]) -> String {
     let output = run(cluster.kvctl(args));
     assert_eq!(output.status.code(), Some(exit), "{args:?}: {}", text(&output.stderr));
     text(&output.stderr)
 }
 
 #[test]
-fn a_set_has_each_member_once_and_in_order() {
+fn set_members_are_unique_and_sorted() {
     let cluster = start(3, &[]);
-    assert_eq!(by(&cluster, 0, &["sadd", "tags", "red", "green", "red", "a/b"]), "");
-    assert_eq!(by(&cluster, 1, &["sadd", "tags", "green", "blue"]), "");
-    by(&cluster, 1, &["sadd", "tag", "other"]);
-    assert_eq!(by(&cluster, 2, &["smembers", "tags"]), "a/b\nblue\ngreen\nred\n");
-    assert_eq!(by(&cluster, 2, &["smembers", "tags", "--limit", "2"]), "a/b\nblue\n");
-    assert_eq!(by(&cluster, 0, &["siblings", "list", "-o", "name"]), "", "one value each");
-    assert_eq!(by(&cluster, 0, &["srem", "tags", "a/b", "red", "nobody"]), "");
-    assert_eq!(by(&cluster, 1, &["smembers", "tags"]), "blue\ngreen\n");
-    assert_eq!(by(&cluster, 1, &["smembers", "nothing"]), "");
+    assert_eq!(kvctl_output(&cluster, 0, &["sadd", "tags", "red", "green", "red", "a/b"]), "");
+    assert_eq!(kvctl_output(&cluster, 1, &["sadd", "tags", "green", "blue"]), "");
+    kvctl_output(&cluster, 1, &["sadd", "tag", "other"]);
+    assert_eq!(kvctl_output(&cluster, 2, &["smembers", "tags"]), "a/b\nblue\ngreen\nred\n");
+    assert_eq!(kvctl_output(&cluster, 2, &["smembers", "tags", "--limit", "2"]), "a/b\nblue\n");
+    assert_eq!(
+        kvctl_output(&cluster, 0, &["siblings", "list", "-o", "name"]),
+        "",
+        "one value each"
+    );
+    assert_eq!(kvctl_output(&cluster, 0, &["srem", "tags", "a/b", "red", "nobody"]), "");
+    assert_eq!(kvctl_output(&cluster, 1, &["smembers", "tags"]), "blue\ngreen\n");
+    assert_eq!(kvctl_output(&cluster, 1, &["smembers", "nothing"]), "");
 
-    let added = json(by(&cluster, 0, &["sadd", "tags", "blue", "x", "-o", "json"]).as_bytes());
+    let added =
+        json(kvctl_output(&cluster, 0, &["sadd", "tags", "blue", "x", "-o", "json"]).as_bytes());
     assert_eq!((&added["set"], &added["members"]), (&"tags".into(), &2.into()));
 }
 
 #[test]
-fn members_are_any_bytes_and_a_copy_of_a_set_is_the_same() {
+fn members_may_be_arbitrary_bytes_and_round_trip_through_a_file() {
     let cluster = start(1, &["--n", "1"]);
     let odd = [r"C:\x", "two\nlines", "-5", "\x1b[2J"];
-    by(&cluster, 0, &[&["sadd", "--member-b64", "AP8=", "odd", "--"], &odd[..]].concat());
+    kvctl_output(&cluster, 0, &[&["sadd", "--member-b64", "AP8=", "odd", "--"], &odd[..]].concat());
     let shown = ["\\x00\\xff", "\\x1b[2J", "-5", r"C:\\x", "two\\x0alines"];
-    assert_eq!(by(&cluster, 0, &["smembers", "odd"]).lines().collect::<Vec<_>>(), shown);
-    by(&cluster, 0, &["srem", "odd", "two\nlines"]);
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "odd"]).lines().collect::<Vec<_>>(), shown);
+    kvctl_output(&cluster, 0, &["srem", "odd", "two\nlines"]);
 
-    let raw = ok(cluster.kvctl(&["-k", "sets", "smembers", "odd", "-o", "raw"]));
+    let raw = run_ok(cluster.kvctl(&["-k", "sets", "smembers", "odd", "-o", "raw"]));
     let copy = cluster.kvctl(&["-k", "sets", "sadd", "copy", "--file", "-"]).stdin(&raw);
-    ok(copy);
-    assert_eq!(ok(cluster.kvctl(&["-k", "sets", "smembers", "copy", "-o", "raw"])), raw);
+    run_ok(copy);
+    assert_eq!(run_ok(cluster.kvctl(&["-k", "sets", "smembers", "copy", "-o", "raw"])), raw);
 
     // Use more members than fit in one request, in a file with CRLF line endings and a trailing
     // blank line.
     let many: Vec<String> = (0..1000).map(|number| format!("{number:04}")).collect();
     let file = many.join("\r\n") + "\r\n\r\n";
-    ok(cluster.kvctl(&["-k", "sets", "sadd", "many", "--file", "-"]).stdin(file.as_bytes()));
-    assert_eq!(by(&cluster, 0, &["smembers", "many"]).lines().collect::<Vec<_>>(), many);
-    ok(cluster.kvctl(&["-k", "sets", "srem", "many", "--file", "-"]).stdin(file.as_bytes()));
-    assert_eq!(by(&cluster, 0, &["smembers", "many"]), "");
+    run_ok(cluster.kvctl(&["-k", "sets", "sadd", "many", "--file", "-"]).stdin(file.as_bytes()));
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "many"]).lines().collect::<Vec<_>>(), many);
+    run_ok(cluster.kvctl(&["-k", "sets", "srem", "many", "--file", "-"]).stdin(file.as_bytes()));
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "many"]), "");
 }
 
 /// Each side modifies the same members without seeing the other side's changes.
 #[test]
-fn an_add_stays_that_a_remove_on_the_other_side_did_not_see() {
+fn add_wins_over_a_concurrent_remove() {
     let mut cluster = start(3, &["--r", "1", "--w", "1"]);
-    by(&cluster, 0, &["sadd", "s", "again", "gone", "back", "--w", "3"]);
+    kvctl_output(&cluster, 0, &["sadd", "s", "again", "gone", "back", "--w", "3"]);
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1"]);
-    by(&cluster, 0, &["sadd", "s", "again", "one"]);
-    by(&cluster, 0, &["srem", "s", "gone", "back"]);
-    assert_eq!(by(&cluster, 0, &["smembers", "s"]), "again\none\n");
+    kvctl_output(&cluster, 0, &["sadd", "s", "again", "one"]);
+    kvctl_output(&cluster, 0, &["srem", "s", "gone", "back"]);
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "s"]), "again\none\n");
 
     cluster.nodes[0].kill();
     cluster.nodes[1].start();
     cluster.nodes[2].start();
     cluster.wait_until_up(1, &["n2", "n3"]);
-    by(&cluster, 1, &["srem", "s", "again"]);
-    by(&cluster, 1, &["sadd", "s", "back", "other"]);
-    assert_eq!(by(&cluster, 1, &["smembers", "s"]), "back\ngone\nother\n");
+    kvctl_output(&cluster, 1, &["srem", "s", "again"]);
+    kvctl_output(&cluster, 1, &["sadd", "s", "back", "other"]);
+    assert_eq!(kvctl_output(&cluster, 1, &["smembers", "s"]), "back\ngone\nother\n");
 
     cluster.nodes[0].start();
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
         eventually("both sides to converge", || {
-            let members = by(&cluster, via, &["smembers", "s"]);
+            let members = kvctl_output(&cluster, via, &["smembers", "s"]);
             (members == "again\nback\none\nother\n").then_some(())
         });
     }
@@ -102,87 +107,87 @@ fn an_add_stays_that_a_remove_on_the_other_side_did_not_see() {
 fn a_member_added_concurrently_is_present_once() {
     let mut cluster = start(2, &["--n", "2", "--r", "1", "--w", "1"]);
     cluster.nodes[1].kill();
-    by(&cluster, 0, &["sadd", "s", "both"]);
+    kvctl_output(&cluster, 0, &["sadd", "s", "both"]);
     cluster.nodes[0].kill();
     cluster.nodes[1].start();
-    by(&cluster, 1, &["sadd", "s", "both"]);
+    kvctl_output(&cluster, 1, &["sadd", "s", "both"]);
     cluster.nodes[0].start();
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
     eventually("both replicas to respond", || {
         let got = run(cluster.kvctl_via(0, &["-k", "sets", "get", "s/both", "--r", "2"]));
         (got.status.code() != Some(5)).then(|| assert!(got.status.success(), "{got:?}"))
     });
-    assert_eq!(by(&cluster, 0, &["smembers", "s"]), "both\n");
-    assert_eq!(by(&cluster, 0, &["siblings", "list", "-o", "name"]), "");
-    assert_eq!(by(&cluster, 0, &["dump"]).lines().count(), 1);
-    by(&cluster, 0, &["srem", "s", "both", "--w", "2"]);
-    (0..2).for_each(|via| assert_eq!(by(&cluster, via, &["smembers", "s"]), ""));
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "s"]), "both\n");
+    assert_eq!(kvctl_output(&cluster, 0, &["siblings", "list", "-o", "name"]), "");
+    assert_eq!(kvctl_output(&cluster, 0, &["dump"]).lines().count(), 1);
+    kvctl_output(&cluster, 0, &["srem", "s", "both", "--w", "2"]);
+    (0..2).for_each(|via| assert_eq!(kvctl_output(&cluster, via, &["smembers", "s"]), ""));
 }
 
 #[test]
-fn sets_are_the_same_where_a_majority_agrees_and_where_members_expire() {
+fn sets_work_in_linearizable_keyspaces_and_with_ttls() {
     let cluster = start(3, &["--mode", "linearizable"]);
-    by(&cluster, 0, &["sadd", "s", "a", "b"]);
-    by(&cluster, 1, &["sadd", "s", "b", "c"]);
-    by(&cluster, 2, &["srem", "s", "a", "nobody"]);
-    assert_eq!(by(&cluster, 0, &["smembers", "s"]), "b\nc\n");
+    kvctl_output(&cluster, 0, &["sadd", "s", "a", "b"]);
+    kvctl_output(&cluster, 1, &["sadd", "s", "b", "c"]);
+    kvctl_output(&cluster, 2, &["srem", "s", "a", "nobody"]);
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "s"]), "b\nc\n");
 
-    create(&cluster, "online", &["--ttl", "1s"]);
-    let online = |args: &[&str]| text(&ok(cluster.kvctl(&[&["-k", "online"], args].concat())));
+    create_keyspace(&cluster, "online", &["--ttl", "1s"]);
+    let online = |args: &[&str]| text(&run_ok(cluster.kvctl(&[&["-k", "online"], args].concat())));
     online(&["sadd", "s", "bob", "--ttl", "1h"]);
     online(&["sadd", "s", "ann"]);
     eventually("ann to expire", || (online(&["smembers", "s"]) == "bob\n").then_some(()));
 }
 
 #[test]
-fn what_can_be_no_set_is_refused_with_what_to_do() {
+fn invalid_set_commands_are_rejected_with_a_hint() {
     let cluster = Cluster::start(1);
     let create = "kvctl keyspaces create sets --n 1 --group-by /";
-    let error = refused(&cluster, 2, &["sadd", "tags", "red"]);
+    let error = expect_failure(&cluster, 2, &["sadd", "tags", "red"]);
     assert!(
         error.contains("keyspace default does not support sets") && error.contains(create),
         "{error}"
     );
-    let error = refused(&cluster, 3, &["-k", "sets", "smembers", "tags"]);
+    let error = expect_failure(&cluster, 3, &["-k", "sets", "smembers", "tags"]);
     assert!(error.contains("keyspace sets does not exist") && error.contains(create), "{error}");
-    ok(cluster.kvctl(&["keyspaces", "create", "sets", "--group-by", "/", "--n", "1"]));
-    let error = refused(&cluster, 2, &["srem", "tags", "red"]);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "sets", "--group-by", "/", "--n", "1"]));
+    let error = expect_failure(&cluster, 2, &["srem", "tags", "red"]);
     assert!(error.contains("run the command with --keyspace sets"), "{error}");
 
-    let error = refused(&cluster, 2, &["-k", "sets", "sadd", "a/b", "c"]);
+    let error = expect_failure(&cluster, 2, &["-k", "sets", "sadd", "a/b", "c"]);
     assert!(error.contains("such as a:b"), "{error}");
-    let error = refused(&cluster, 2, &["-k", "sets", "smembers", ""]);
+    let error = expect_failure(&cluster, 2, &["-k", "sets", "smembers", ""]);
     assert!(error.contains("an unset shell variable"), "{error}");
-    let error = refused(&cluster, 2, &["-k", "sets", "sadd", "a", "b", ""]);
+    let error = expect_failure(&cluster, 2, &["-k", "sets", "sadd", "a", "b", ""]);
     assert!(error.contains("an unset shell variable"), "{error}");
-    assert_eq!(by(&cluster, 0, &["smembers", "a"]), "");
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "a"]), "");
 }
 
 #[test]
-fn members_that_failed_are_named_and_the_others_are_added() {
+fn failed_members_are_reported_and_the_rest_are_added() {
     let cluster = start(1, &["--n", "1", "--ttl-max", "1h"]);
     let args = ["-k", "sets", "sadd", "s", "a", "b", "--ttl", "2h"];
-    let error = refused(&cluster, 2, &args);
+    let error = expect_failure(&cluster, 2, &args);
     assert!(error.contains("\n  a\n  b\n"), "{error}");
-    let error = refused(&cluster, 2, &[&args[..], &["-o", "json"]].concat());
+    let error = expect_failure(&cluster, 2, &[&args[..], &["-o", "json"]].concat());
     let members = &json(error.as_bytes())["error"]["members"];
     assert_eq!(members[1]["member_b64"], "Yg==", "{error}");
 
-    by(&cluster, 0, &["put", "s/b", "a value"]);
-    let error = refused(&cluster, 12, &["-k", "sets", "sadd", "s", "a", "b", "c"]);
+    kvctl_output(&cluster, 0, &["put", "s/b", "a value"]);
+    let error = expect_failure(&cluster, 12, &["-k", "sets", "sadd", "s", "a", "b", "c"]);
     assert!(error.contains("s/b already has a value"), "{error}");
-    assert_eq!(by(&cluster, 0, &["get", "s/b"]), "a value");
-    assert_eq!(by(&cluster, 0, &["smembers", "s"]), "a\nb\nc\n");
+    assert_eq!(kvctl_output(&cluster, 0, &["get", "s/b"]), "a value");
+    assert_eq!(kvctl_output(&cluster, 0, &["smembers", "s"]), "a\nb\nc\n");
 }
 
 #[test]
-fn a_whole_batch_of_keys_with_values_does_not_block_later_members() {
+fn full_batch_of_failed_members_does_not_block_later_members() {
     let cluster = start(1, &["--n", "1"]);
     let members: Vec<String> = (0..256).map(|number| format!("{number:03}")).collect();
     let rows: String =
         members.iter().map(|it| format!(r#"{{"key":"s/{it}","value":"v"}}"#)).collect();
-    ok(cluster.kvctl(&["-k", "sets", "load", "-"]).stdin(rows.as_bytes()));
-    let added = run(cluster.kvctl(&["-k", "sets", "sadd", "s", "last"]).args_of(&members));
+    run_ok(cluster.kvctl(&["-k", "sets", "load", "-"]).stdin(rows.as_bytes()));
+    let added = run(cluster.kvctl(&["-k", "sets", "sadd", "s", "last"]).with_args(&members));
     assert_eq!(added.status.code(), Some(12), "{}", text(&added.stderr));
-    by(&cluster, 0, &["exists", "s/last"]);
+    kvctl_output(&cluster, 0, &["exists", "s/last"]);
 }

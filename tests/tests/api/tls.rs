@@ -15,47 +15,53 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tests::eventually;
-use tests::load::{Load, Options, Summary};
-use tests::pki::{Ca, Leaf, put};
-use tests::process::{Cluster, Kvctl, Node, binary, client_files, make_certs, ok, run, text};
+use tests::load::{Load, LoadOptions, Summary};
+use tests::pki::{Ca, CertSpec, write_atomically};
+use tests::process::{Cluster, Kvctl, Node, binary, client_files, make_certs, run, run_ok, text};
 
 /// Asserts that kvctl exits with `code` and that its standard error contains every expected string.
-fn fails(kvctl: Kvctl, code: i32, says: &[&str]) {
+fn assert_fails(kvctl: Kvctl, code: i32, expected_text: &[&str]) {
     let Output { status, stderr, stdout } = run(kvctl);
     let stderr = text(&stderr);
     assert_eq!(status.code(), Some(code), "{stderr}");
     assert!(stdout.is_empty());
-    for part in says {
+    for part in expected_text {
         assert!(stderr.contains(part), "{part:?} is not in: {stderr}");
     }
 }
 
-fn wait_for_log(node: &Node, says: &str) {
-    eventually(&format!("{} to log {says:?}", node.name), || {
-        node.log().contains(says).then_some(())
+fn wait_for_log(node: &Node, expected_text: &str) {
+    eventually(&format!("{} to log {expected_text:?}", node.name), || {
+        node.log().contains(expected_text).then_some(())
     });
 }
 
-fn certs_of(cluster: &Cluster) -> PathBuf {
+fn certs_dir(cluster: &Cluster) -> PathBuf {
     cluster.dir().join("certs")
 }
 
 /// Issues a client certificate and returns the client's TLS files.
-fn signed(ca: &Ca, trusts: &Path, dir: &Path, file: &str, leaf: &Leaf) -> ClientFiles {
+fn issue_client_files(
+    ca: &Ca,
+    trusts: &Path,
+    dir: &Path,
+    file: &str,
+    leaf: &CertSpec,
+) -> ClientFiles {
     let (cert, key) = ca.sign(dir, file, leaf);
     ClientFiles { ca: Some(trusts.to_owned()), cert: Some(cert), key: Some(key) }
 }
 
 #[test]
-fn a_secured_cluster_serves_and_tells_of_its_certificates() {
-    let cluster = Cluster::secured_with(3, |_| {});
+fn tls_cluster_serves_requests_and_lists_its_certificates() {
+    let cluster = Cluster::start_tls_with(3, |_| {});
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
-        cluster.is_linked_without_grpc();
+        cluster.assert_no_grpc_links();
     }
-    ok(cluster.kvctl(&["put", "k", "v"]));
-    assert_eq!(ok(cluster.kvctl_via(2, &["get", "k"])), b"v");
-    let list = ok(cluster.kvctl(&["certs", "list", "-o", "json"]));
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
+    assert_eq!(run_ok(cluster.kvctl_via(2, &["get", "k"])), b"v");
+    let list = run_ok(cluster.kvctl(&["certs", "list", "-o", "json"]));
     let list: serde_json::Value = serde_json::from_slice(&list).unwrap();
     for (position, name) in ["n1", "n2", "n3"].iter().enumerate() {
         let shown = &list["data"][position];
@@ -89,15 +95,14 @@ fn a_secured_cluster_serves_and_tells_of_its_certificates() {
 }
 
 #[test]
-fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
-    let cluster = Cluster::secured_with(1, |_| {});
+fn handshake_failure_is_explained_by_both_client_and_node() {
+    let cluster = Cluster::start_tls_with(1, |_| {});
     let (dir, node) = (cluster.dir(), &cluster.nodes[0]);
     let ca = cluster.files.ca.clone().unwrap();
-    let status =
-        |files: &ClientFiles| Kvctl::new(dir, &node.address, &["status"]).secured_by(files);
+    let status = |files: &ClientFiles| Kvctl::new(dir, &node.address, &["status"]).with_tls(files);
 
     // A plaintext client on a TLS port.
-    fails(
+    assert_fails(
         status(&ClientFiles::default()),
         10,
         &["error[TLS]", "speaks TLS", "try    kvctl --tls-ca FILE status"],
@@ -107,9 +112,9 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     // A CA that did not sign the node's certificate.
     let stranger = Ca::new("somebody else");
     let strange_ca = dir.join("strange-ca.pem");
-    put(&strange_ca, stranger.pem());
+    write_atomically(&strange_ca, stranger.pem());
     let trusts_another = ClientFiles { ca: Some(strange_ca.clone()), ..Default::default() };
-    fails(
+    assert_fails(
         status(&trusts_another),
         10,
         &["not signed by a trusted CA", "the CA that signed the node certificates"],
@@ -117,8 +122,8 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     wait_for_log(node, "rejected our certificate: it is not signed by a CA that the peer trusts");
 
     // A client certificate signed by an untrusted CA.
-    let forged = signed(&stranger, &ca, dir, "forged", &Leaf::client("admin"));
-    fails(
+    let forged = issue_client_files(&stranger, &ca, dir, "forged", &CertSpec::client("admin"));
+    assert_fails(
         status(&forged),
         10,
         &["rejected our certificate", "signed by a CA that the nodes trust"],
@@ -126,52 +131,68 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     wait_for_log(node, "presented a certificate that is not signed by a trusted CA");
 
     // A client without a certificate is accepted, because access control is not configured.
-    ok(status(&ClientFiles { ca: Some(ca), ..Default::default() }));
+    run_ok(status(&ClientFiles { ca: Some(ca), ..Default::default() }));
     // Missing or invalid files are reported before anything is sent.
     let absent = ClientFiles { ca: Some("/nonexistent/ca.pem".into()), ..Default::default() };
-    fails(status(&absent), 2, &["cannot read /nonexistent/ca.pem"]);
+    assert_fails(status(&absent), 2, &["cannot read /nonexistent/ca.pem"]);
 }
 
 #[test]
-fn certificates_that_are_not_good_today_are_refused_in_words() {
+fn invalid_certificates_are_rejected_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let ca = Ca::new("the CA");
     let ca_file = dir.join("ca.pem");
-    put(&ca_file, ca.pem());
+    write_atomically(&ca_file, ca.pem());
     let now = SystemTime::now();
     let [ago, ahead] = [now - Duration::from_secs(7200), now + Duration::from_secs(7200)];
-    let expired = |leaf: Leaf| Leaf { from: ago, until: now - Duration::from_secs(3600), ..leaf };
-    let early = |leaf: Leaf| Leaf { from: now + Duration::from_secs(3600), until: ahead, ..leaf };
-    let elsewhere = Leaf { names: vec!["db1.example.net".into()], ..Leaf::client("db1") };
+    let expired = |leaf: CertSpec| CertSpec {
+        not_before: ago,
+        not_after: now - Duration::from_secs(3600),
+        ..leaf
+    };
+    let early = |leaf: CertSpec| CertSpec {
+        not_before: now + Duration::from_secs(3600),
+        not_after: ahead,
+        ..leaf
+    };
+    let elsewhere = CertSpec { names: vec!["db1.example.net".into()], ..CertSpec::client("db1") };
 
     // Invalid server certificates. kvd refuses to start with these, so a mock server presents them.
-    for (file, leaf, says) in [
-        ("expired", expired(Leaf::node("n1")), "expired 60 min ago"),
-        ("early", early(Leaf::node("n1")), "is not valid yet"),
+    for (file, leaf, expected_text) in [
+        ("expired", expired(CertSpec::node("n1")), "expired 60 min ago"),
+        ("early", early(CertSpec::node("n1")), "is not valid yet"),
         ("elsewhere", elsewhere, "presented a certificate for db1.example.net, not for 127.0.0.1"),
     ] {
         let (cert, key) = ca.sign(dir, file, &leaf);
         let address = serve_tls(&cert, &key);
         let files = ClientFiles { ca: Some(ca_file.clone()), ..Default::default() };
-        fails(Kvctl::new(dir, &address, &["status"]).secured_by(&files), 10, &[says]);
+        assert_fails(Kvctl::new(dir, &address, &["status"]).with_tls(&files), 10, &[expected_text]);
     }
 
     // Invalid client certificates.
-    let server = Leaf { purposes: vec![ServerAuth], ..Leaf::client("admin") };
+    let server = CertSpec { purposes: vec![ServerAuth], ..CertSpec::client("admin") };
     let mut node = Node::new(dir, "n1");
     make_certs(&dir.join("certs"), 1, &[]);
-    ca.sign(dir, "n1", &Leaf::node("n1"));
-    node.secure(dir);
+    ca.sign(dir, "n1", &CertSpec::node("n1"));
+    node.enable_tls(dir);
     node.start();
     for (file, leaf, log) in [
-        ("late", expired(Leaf::client("admin")), "client presented a certificate that expired"),
-        ("soon", early(Leaf::client("admin")), "client presented a certificate that is not valid yet"),
-        ("server", server, "client presented a certificate whose extendedKeyUsage does not allow this use"),
+        ("late", expired(CertSpec::client("admin")), "client presented a certificate that expired"),
+        (
+            "soon",
+            early(CertSpec::client("admin")),
+            "client presented a certificate that is not valid yet",
+        ),
+        (
+            "server",
+            server,
+            "client presented a certificate whose extendedKeyUsage does not allow this use",
+        ),
     ] {
-        let files = signed(&ca, &ca_file, dir, file, &leaf);
-        let status = Kvctl::new(dir, &node.address, &["status"]).secured_by(&files);
-        fails(status, 10, &["rejected our certificate"]);
+        let files = issue_client_files(&ca, &ca_file, dir, file, &leaf);
+        let status = Kvctl::new(dir, &node.address, &["status"]).with_tls(&files);
+        assert_fails(status, 10, &["rejected our certificate"]);
         wait_for_log(&node, log);
     }
 }
@@ -199,56 +220,68 @@ fn serve_tls(cert: &Path, key: &Path) -> String {
 }
 
 #[test]
-fn tls_to_a_port_in_the_clear_is_told_so() {
+fn tls_client_on_a_plaintext_port_gets_a_clear_error() {
     let mut cluster = Cluster::start(1);
     let certs = cluster.dir().join("certs");
     make_certs(&certs, 1, &["admin"]);
     cluster.files = client_files(&certs, "admin");
-    fails(cluster.kvctl(&["status"]), 10, &["does not use TLS", "remove --tls-ca"]);
+    assert_fails(cluster.kvctl(&["status"]), 10, &["does not use TLS", "remove --tls-ca"]);
     wait_for_log(&cluster.nodes[0], "the client uses TLS, but this port does not");
 }
 
 #[test]
-fn a_node_that_cannot_be_secured_does_not_start_and_says_why() {
+fn node_with_an_invalid_certificate_fails_to_start_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (ca, other) = (Ca::new("the CA"), Ca::new("another CA"));
-    put(&dir.join("ca.pem"), ca.pem());
+    write_atomically(&dir.join("ca.pem"), ca.pem());
     let now = SystemTime::now();
     let hour = Duration::from_secs(3600);
-    ca.sign(dir, "good", &Leaf::node("n1"));
-    ca.sign(dir, "expired", &Leaf { from: now - 2 * hour, until: now - hour, ..Leaf::node("n1") });
-    ca.sign(dir, "early", &Leaf { from: now + hour, until: now + 2 * hour, ..Leaf::node("n1") });
-    ca.sign(dir, "client", &Leaf { names: vec!["app".into()], ..Leaf::client("app") });
-    other.sign(dir, "foreign", &Leaf::node("n1"));
+    ca.sign(dir, "good", &CertSpec::node("n1"));
+    ca.sign(
+        dir,
+        "expired",
+        &CertSpec { not_before: now - 2 * hour, not_after: now - hour, ..CertSpec::node("n1") },
+    );
+    ca.sign(
+        dir,
+        "early",
+        &CertSpec { not_before: now + hour, not_after: now + 2 * hour, ..CertSpec::node("n1") },
+    );
+    ca.sign(dir, "client", &CertSpec { names: vec!["app".into()], ..CertSpec::client("app") });
+    other.sign(dir, "foreign", &CertSpec::node("n1"));
     // These certificates are valid for only one side of a peer connection.
-    ca.sign(dir, "server", &Leaf { purposes: vec![ServerAuth], ..Leaf::node("n1") });
-    ca.sign(dir, "caller", &Leaf { purposes: vec![ClientAuth], ..Leaf::node("n1") });
-    ca.sign(dir, "signer", &Leaf { is_ca: true, ..Leaf::node("n1") });
-    let pattern = Leaf { names: vec!["*.kvd.internal".into()], ..Leaf::node("n1") };
+    ca.sign(dir, "server", &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n1") });
+    ca.sign(dir, "caller", &CertSpec { purposes: vec![ClientAuth], ..CertSpec::node("n1") });
+    ca.sign(dir, "signer", &CertSpec { is_ca: true, ..CertSpec::node("n1") });
+    let pattern = CertSpec { names: vec!["*.kvd.internal".into()], ..CertSpec::node("n1") };
     ca.sign(dir, "pattern", &pattern);
-    let past = Leaf { from: now - 2 * hour, until: now - hour, ..Leaf::client("middle CA") };
-    ca.below(&past).sign(dir, "below-past", &Leaf::node("n1"));
-    let servers = Leaf { purposes: vec![ServerAuth], ..Leaf::client("middle CA") };
-    ca.below(&servers).sign(dir, "below-servers", &Leaf::node("n1"));
+    let past = CertSpec {
+        not_before: now - 2 * hour,
+        not_after: now - hour,
+        ..CertSpec::client("middle CA")
+    };
+    ca.intermediate(&past).sign(dir, "below-past", &CertSpec::node("n1"));
+    let servers = CertSpec { purposes: vec![ServerAuth], ..CertSpec::client("middle CA") };
+    ca.intermediate(&servers).sign(dir, "below-servers", &CertSpec::node("n1"));
     fs::copy(dir.join("good.pem"), dir.join("swapped.pem")).unwrap();
     fs::copy(dir.join("client-key.pem"), dir.join("swapped-key.pem")).unwrap();
     fs::write(dir.join("empty.pem"), "").unwrap();
     fs::copy(dir.join("good-key.pem"), dir.join("empty-key.pem")).unwrap();
     let unreadable = format!("cannot read {}", dir.join("absent.pem").display());
-    for (file, says) in [
+    for (file, expected_text) in [
         ("expired", "expired 60 min ago"),
         ("early", "is not valid yet: according to this machine's clock, it becomes valid in"),
         ("client", "is not a node certificate: its names (app) do not include node.kvd.internal"),
         ("foreign", "was signed by \"another CA\", which is not in"),
-        ("server", "lacks clientAuth in its extendedKeyUsage: nodes act as both servers and clients"),
+        (
+            "server",
+            "lacks clientAuth in its extendedKeyUsage: nodes act as both servers and clients",
+        ),
         ("caller", "lacks serverAuth in its extendedKeyUsage"),
         ("signer", "is a CA certificate"),
         ("pattern", "its names (*.kvd.internal) do not include node.kvd.internal"),
-        (
-            "below-past",
-            "intermediate certificate \"middle CA\", which expired 60",
-        ),
+        ("below-past", "intermediate certificate \"middle CA\", which expired 60"),
         ("below-servers", "intermediate certificate \"middle CA\", which lacks clientAuth"),
         ("swapped", "does not match the private key"),
         ("empty", "contains no PEM certificate"),
@@ -264,16 +297,19 @@ fn a_node_that_cannot_be_secured_does_not_start_and_says_why() {
             .args(["--tls-key".into(), files.key.unwrap()])
             .output()
             .unwrap();
-        let said = text(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(1), "{said}");
-        assert!(said.contains(says) && said.contains(&format!("{file}.pem")), "{file}: {said}");
+        let message = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(1), "{message}");
+        assert!(
+            message.contains(expected_text) && message.contains(&format!("{file}.pem")),
+            "{file}: {message}"
+        );
         assert!(!dir.join("data").exists(), "the data directory must not be created");
     }
 }
 
 #[test]
-fn only_a_node_is_taken_for_a_node() {
-    let cluster = Cluster::secured_with(1, |_| {});
+fn only_node_certificates_are_accepted_for_peer_calls() {
+    let cluster = Cluster::start_tls_with(1, |_| {});
     // A client certificate cannot be used for peer calls, even if it is trusted.
     let dial = cluster.dial();
     let address = cluster.nodes[0].address.clone();
@@ -288,15 +324,15 @@ fn only_a_node_is_taken_for_a_node() {
     // The client CA cannot issue node certificates, whatever names they contain.
     let clients = Ca::new("CA of clients");
     let client_ca = cluster.dir().join("client-ca.pem");
-    put(&client_ca, clients.pem());
-    let certs = certs_of(&cluster);
+    write_atomically(&client_ca, clients.pem());
+    let certs = certs_dir(&cluster);
     let mut node = Node::new(cluster.dir(), "n9");
     make_certs(&certs, 9, &[]);
-    node.secure(&certs);
+    node.enable_tls(&certs);
     node.env.push(("KVD_TLS_CLIENT_CA", client_ca.display().to_string()));
     node.start();
     let ca = certs.join("ca.pem");
-    let files = signed(&clients, &ca, cluster.dir(), "posing", &Leaf::node("n1"));
+    let files = issue_client_files(&clients, &ca, cluster.dir(), "posing", &CertSpec::node("n1"));
     let posing = Dial { tls: ClientTls::load(&files).unwrap(), from: None };
     let refused = cluster.block_on(async {
         let at = &node.address;
@@ -310,35 +346,35 @@ fn only_a_node_is_taken_for_a_node() {
     let other = dir.path().join("certs");
     make_certs(&other, 1, &[]);
     let mut foreign = Node::new(dir.path(), "n1");
-    foreign.secure(&other);
+    foreign.enable_tls(&other);
     foreign.start();
     let mut clear = Node::new(dir.path(), "clear");
     clear.start();
     for (node, why) in [(&foreign, "not signed by a trusted CA"), (&clear, "does not use TLS")] {
         let add = format!("x={}", node.address);
-        fails(cluster.kvctl(&["nodes", "add", &add, "--yes"]), 6, &[&node.address, why]);
+        assert_fails(cluster.kvctl(&["nodes", "add", &add, "--yes"]), 6, &[&node.address, why]);
     }
     wait_for_log(&foreign, "rejected our certificate");
 }
 
 /// Writes the CA bundle. Nodes and clients use it from their next reload.
-fn trust(dir: &Path, cas: &[&Ca]) {
+fn write_ca_bundle(dir: &Path, cas: &[&Ca]) {
     let all: Vec<&str> = cas.iter().map(|ca| ca.pem()).collect();
-    put(&dir.join("ca.pem"), &all.concat());
+    write_atomically(&dir.join("ca.pem"), &all.concat());
 }
 
 #[test]
-fn certificates_are_replaced_under_load_and_no_request_fails() {
+fn certificate_rotation_under_load_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
     let certs = dir.path().join("certs");
     fs::create_dir(&certs).unwrap();
     let (old, new) = (Ca::new("the old CA"), Ca::new("the new CA"));
-    trust(&certs, &[&old]);
+    write_ca_bundle(&certs, &[&old]);
     let names = ["n1", "n2", "n3", "admin"];
-    names.iter().for_each(|name| drop(old.sign(&certs, name, &Leaf::node(name))));
+    names.iter().for_each(|name| drop(old.sign(&certs, name, &CertSpec::node(name))));
     let files = client_files(&certs, "admin");
     let mut cluster = Cluster::blank_with(3, |node| {
-        node.secure(&certs);
+        node.enable_tls(&certs);
         // Connections also reach their maximum age during the test.
         node.env.push(("KVD_CONNECTION_AGE", "3s".into()));
     });
@@ -349,28 +385,30 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     }
     // Clients trust both CAs from the start, as they must before nodes present new certificates.
     let both = dir.path().join("both.pem");
-    put(&both, &[old.pem(), new.pem()].concat());
+    write_atomically(&both, &[old.pem(), new.pem()].concat());
     let both = ClientFiles { ca: Some(both), ..files };
     // The load's clients present no certificate, because it would have to be rotated mid-run.
     let nameless = ClientFiles { ca: both.ca.clone(), ..Default::default() };
     let dial = Dial { tls: ClientTls::load(&nameless).unwrap(), from: None };
-    let load =
-        Load::start(&cluster.nodes, Options { dial, per_second: Some(300), ..Options::default() });
+    let load = Load::start(
+        &cluster.nodes,
+        LoadOptions { dial, per_second: Some(300), ..LoadOptions::default() },
+    );
     let pass = |more: usize| {
-        let enough = load.begun() + more;
-        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
+        let enough = load.invoked_count() + more;
+        eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     let reload = |step: &str| {
-        let reloaded = ok(cluster.kvctl(&["certs", "reload"]).secured_by(&both));
+        let reloaded = run_ok(cluster.kvctl(&["certs", "reload"]).with_tls(&both));
         assert_eq!(text(&reloaded).lines().count(), 4, "{step}: {}", text(&reloaded));
         pass(600);
     };
     pass(300);
-    trust(&certs, &[&old, &new]);
+    write_ca_bundle(&certs, &[&old, &new]);
     reload("trust both CAs");
-    names.iter().for_each(|name| drop(new.sign(&certs, name, &Leaf::node(name))));
+    names.iter().for_each(|name| drop(new.sign(&certs, name, &CertSpec::node(name))));
     reload("present the new certificates");
-    trust(&certs, &[&new]);
+    write_ca_bundle(&certs, &[&new]);
     // This time, reload with SIGHUP.
     cluster.nodes.iter().for_each(|node| node.signal(Signal::HUP));
     cluster.nodes.iter().for_each(|node| {
@@ -379,17 +417,17 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
         });
     });
     pass(600);
-    let shown = ok(cluster.kvctl(&["certs", "list", "-o", "tsv"]).secured_by(&both));
+    let shown = run_ok(cluster.kvctl(&["certs", "list", "-o", "tsv"]).with_tls(&both));
     assert_eq!(text(&shown).matches("the new CA").count(), 3, "{}", text(&shown));
     // An invalid certificate is rejected, and the current one stays in use.
-    new.sign(&certs, "n2", &Leaf { purposes: vec![ServerAuth], ..Leaf::node("n2") });
-    let partly = run(cluster.kvctl(&["certs", "reload"]).secured_by(&both));
+    new.sign(&certs, "n2", &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n2") });
+    let partly = run(cluster.kvctl(&["certs", "reload"]).with_tls(&both));
     assert_eq!(partly.status.code(), Some(12), "{}", text(&partly.stderr));
     assert!(text(&partly.stdout).contains("n2.pem lacks clientAuth"), "{}", text(&partly.stdout));
     pass(300);
-    let summary = Summary::of(&load.stop());
+    let summary = Summary::from_history(&load.stop());
     for kind in ["get", "put", "delete"] {
-        let counts = summary.of_kind(kind);
+        let counts = summary.stats_for(kind);
         assert!(counts.ok > 20, "too few successful operations\n{summary}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
@@ -398,7 +436,7 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
 }
 
 #[test]
-fn connections_in_the_clear_are_made_anew_too_and_no_request_fails() {
+fn plaintext_connections_are_recycled_without_failing_requests() {
     let cluster = Cluster::start_with(3, |node| {
         node.env.push(("KVD_CONNECTION_AGE", "1s".into()));
     });
@@ -407,11 +445,14 @@ fn connections_in_the_clear_are_made_anew_too_and_no_request_fails() {
     }
     let broken = |node: &Node| node.log().matches("lost peer connection to").count();
     let before: Vec<usize> = cluster.nodes.iter().map(broken).collect();
-    let load = Load::start(&cluster.nodes, Options { per_second: Some(200), ..Options::default() });
-    eventually("the load to make progress", || (load.begun() > 1200).then_some(()));
-    let summary = Summary::of(&load.stop());
+    let load = Load::start(
+        &cluster.nodes,
+        LoadOptions { per_second: Some(200), ..LoadOptions::default() },
+    );
+    eventually("the load to make progress", || (load.invoked_count() > 1200).then_some(()));
+    let summary = Summary::from_history(&load.stop());
     for kind in ["get", "put", "delete"] {
-        let counts = summary.of_kind(kind);
+        let counts = summary.stats_for(kind);
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
     for (node, before) in cluster.nodes.iter().zip(before) {
@@ -425,28 +466,28 @@ orders = { orders = "write", default = "read" }
 "#;
 
 #[test]
-fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
+fn access_file_is_enforced_and_admin_actions_are_audited() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
     fs::write(&access, ACCESS).unwrap();
     let path = access.display().to_string();
-    let cluster = Cluster::secured_with(3, |node| node.env.push(("KVD_ACCESS", path.clone())));
-    let certs = certs_of(&cluster);
+    let cluster = Cluster::start_tls_with(3, |node| node.env.push(("KVD_ACCESS", path.clone())));
+    let certs = certs_dir(&cluster);
     make_certs(&certs, 0, &["orders", "nobody"]);
-    let by = |who: &str, args: &[&str]| cluster.kvctl(args).secured_by(&client_files(&certs, who));
-    ok(by("admin", &["keyspaces", "create", "orders"]));
-    ok(by("admin", &["put", "k", "v"]));
+    let by = |who: &str, args: &[&str]| cluster.kvctl(args).with_tls(&client_files(&certs, who));
+    run_ok(by("admin", &["keyspaces", "create", "orders"]));
+    run_ok(by("admin", &["put", "k", "v"]));
 
-    assert_eq!(ok(by("orders", &["get", "k"])), b"v");
-    fails(
+    assert_eq!(run_ok(by("orders", &["get", "k"])), b"v");
+    assert_fails(
         by("orders", &["put", "k", "w"]),
         10,
         &["orders does not have write permission in keyspace default"],
     );
-    fails(by("orders", &["delete", "k"]), 10, &["does not have write permission"]);
-    ok(by("orders", &["put", "-k", "orders", "o", "1"]));
-    assert_eq!(ok(by("orders", &["get", "-k", "orders", "o"])), b"1");
-    ok(by("orders", &["status"]));
+    assert_fails(by("orders", &["delete", "k"]), 10, &["does not have write permission"]);
+    run_ok(by("orders", &["put", "-k", "orders", "o", "1"]));
+    assert_eq!(run_ok(by("orders", &["get", "-k", "orders", "o"])), b"1");
+    run_ok(by("orders", &["status"]));
     for args in [
         &["quorum", "set", "--r", "1", "--yes"][..],
         &["keyspaces", "create", "mine"],
@@ -455,23 +496,31 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
         &["hints", "pause"],
         &["certs", "reload"],
     ] {
-        fails(by("orders", args), 10, &["error[NOT_PERMITTED]", "orders does not have admin permission"]);
+        assert_fails(
+            by("orders", args),
+            10,
+            &["error[NOT_PERMITTED]", "orders does not have admin permission"],
+        );
     }
-    fails(by("nobody", &["get", "k"]), 10, &["NOT_PERMITTED"]);
-    fails(by("nobody", &["status"]), 10, &["nobody is not listed in this node's access file"]);
+    assert_fails(by("nobody", &["get", "k"]), 10, &["NOT_PERMITTED"]);
+    assert_fails(
+        by("nobody", &["status"]),
+        10,
+        &["nobody is not listed in this node's access file"],
+    );
     let unknown = ClientFiles { ca: cluster.files.ca.clone(), ..Default::default() };
-    let nameless = cluster.kvctl(&["get", "k"]).secured_by(&unknown);
-    fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
+    let nameless = cluster.kvctl(&["get", "k"]).with_tls(&unknown);
+    assert_fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
 
     // Permissions can be reloaded at run time, and an invalid file changes nothing.
     fs::write(&access, ACCESS.replace("default = \"read\"", "default = \"write\"")).unwrap();
-    ok(by("admin", &["certs", "reload"]));
-    ok(by("orders", &["put", "k", "w"]));
+    run_ok(by("admin", &["certs", "reload"]));
+    run_ok(by("orders", &["put", "k", "w"]));
     fs::write(&access, "orders = { default = \"write\" }").unwrap();
     let refused = run(by("admin", &["certs", "reload"]));
     assert_eq!(refused.status.code(), Some(8));
     assert!(text(&refused.stdout).contains("defines no admin"), "{}", text(&refused.stdout));
-    ok(by("admin", &["scrub", "start", "--node", "n1"]));
+    run_ok(by("admin", &["scrub", "start", "--node", "n1"]));
 
     let audit = |line: &str| -> serde_json::Value { serde_json::from_str(line).unwrap() };
     let lines: Vec<serde_json::Value> = cluster
@@ -490,17 +539,20 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
     assert!(is_there("admin", "create keyspace", "done"), "{lines:#?}");
     assert!(is_there("orders", "create keyspace", "NOT_PERMITTED"), "{lines:#?}");
     assert!(is_there("orders", "drain", "NOT_PERMITTED") && is_there("admin", "scrub", "done"));
-    assert!(!lines.iter().any(|line| line["what"] == "get"), "data requests must not be in the audit log");
+    assert!(
+        !lines.iter().any(|line| line["what"] == "get"),
+        "data requests must not be in the audit log"
+    );
 }
 
 #[test]
-fn who_watches_sees_no_more_once_that_right_is_withdrawn() {
+fn watch_ends_when_its_permission_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
     fs::write(&access, ACCESS).unwrap();
     let path = access.display().to_string();
-    let cluster = Cluster::secured_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
-    let certs = certs_of(&cluster);
+    let cluster = Cluster::start_tls_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
+    let certs = certs_dir(&cluster);
     make_certs(&certs, 0, &["orders"]);
     let dial = Dial { tls: ClientTls::load(&client_files(&certs, "orders")).unwrap(), from: None };
     let address = [cluster.nodes[0].address.clone()];
@@ -510,30 +562,36 @@ fn who_watches_sees_no_more_once_that_right_is_withdrawn() {
     let mut views = cluster.block_on(admin.watch_cluster(ask)).unwrap().into_inner();
     assert!(cluster.block_on(views.message()).unwrap().is_some());
     fs::write(&access, "admin = { \"*\" = \"admin\" }").unwrap();
-    ok(cluster.kvctl(&["certs", "reload"]));
+    run_ok(cluster.kvctl(&["certs", "reload"]));
     let refused = eventually("the watch to end", || cluster.block_on(views.message()).err());
     let detail = proto::error::detail(&refused).unwrap();
     assert_eq!(detail.code(), ErrorCode::NotPermitted, "{refused:?}");
 }
 
 #[test]
-fn a_connection_does_not_outlive_the_trust_in_its_certificate() {
+fn connection_is_closed_when_its_ca_is_no_longer_trusted() {
     let dir = tempfile::tempdir().unwrap();
     let certs = dir.path().join("certs");
     fs::create_dir(&certs).unwrap();
     let (nodes, clients) = (Ca::new("CA of nodes"), Ca::new("CA of clients"));
-    trust(&certs, &[&nodes]);
-    nodes.sign(&certs, "n1", &Leaf::node("n1"));
-    nodes.sign(&certs, "admin", &Leaf::node("admin"));
+    write_ca_bundle(&certs, &[&nodes]);
+    nodes.sign(&certs, "n1", &CertSpec::node("n1"));
+    nodes.sign(&certs, "admin", &CertSpec::node("admin"));
     let client_ca = certs.join("client-ca.pem");
-    put(&client_ca, clients.pem());
+    write_atomically(&client_ca, clients.pem());
     let mut cluster = Cluster::blank_with(1, |node| {
-        node.secure(&certs);
+        node.enable_tls(&certs);
         node.env.push(("KVD_TLS_CLIENT_CA", client_ca.display().to_string()));
     });
     cluster.files = client_files(&certs, "admin");
     let cluster = cluster.init();
-    let files = signed(&clients, &certs.join("ca.pem"), dir.path(), "app", &Leaf::client("app"));
+    let files = issue_client_files(
+        &clients,
+        &certs.join("ca.pem"),
+        dir.path(),
+        "app",
+        &CertSpec::client("app"),
+    );
     let dial = Dial { tls: ClientTls::load(&files).unwrap(), from: None };
     let address = [cluster.nodes[0].address.clone()];
     let client = cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(10)));
@@ -543,8 +601,8 @@ fn a_connection_does_not_outlive_the_trust_in_its_certificate() {
         cluster.block_on(async { client.kv().get(ask).await })
     };
     get().unwrap();
-    put(&client_ca, Ca::new("another").pem());
-    ok(cluster.kvctl(&["certs", "reload"]));
+    write_atomically(&client_ca, Ca::new("another").pem());
+    run_ok(cluster.kvctl(&["certs", "reload"]));
     eventually("the old connection to be closed", || get().is_err().then_some(()));
     let why = get().unwrap_err();
     assert!(

@@ -3,18 +3,18 @@
 use proto::v1::ReadCopyRequest;
 use serde_json::Value;
 use tests::eventually;
-use tests::process::{Cluster, ok, run};
+use tests::process::{Cluster, run, run_ok};
 
 /// Starts three nodes that run anti-entropy every second, with a strict keyspace in addition to
 /// `default`.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "1s".into())]);
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     cluster
 }
 
 /// Returns the `kvctl repair status` entry of each node and peer.
-fn pairs(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
+fn repair_status(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     let status = run(cluster.kvctl_via(via, &["repair", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     let nodes = status["data"].as_array().unwrap().clone();
@@ -26,22 +26,22 @@ fn pairs(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     nodes.into_iter().flat_map(of).collect()
 }
 
-fn number(pair: &Value, name: &str) -> u64 {
+fn counter(pair: &Value, name: &str) -> u64 {
     pair[name].as_str().unwrap().parse().unwrap()
 }
 
 /// Waits until every pair of the three nodes has completed a full round that started after this
 /// call. Returns the number of keys repaired in those rounds.
-fn a_round_of_all(cluster: &Cluster) -> u64 {
-    let before = pairs(cluster, 0);
+fn wait_for_full_round(cluster: &Cluster) -> u64 {
+    let before = repair_status(cluster, 0);
     eventually("every pair to complete two more rounds", || {
-        let now = pairs(cluster, 0);
+        let now = repair_status(cluster, 0);
         let done = before.iter().zip(&now).all(|((_, before), (_, now))| {
             // The first of the two rounds may have started earlier.
-            number(now, "rounds") >= number(before, "rounds") + 2 && now["state"] != "failed"
+            counter(now, "rounds") >= counter(before, "rounds") + 2 && now["state"] != "failed"
         });
         let repaired = |pairs: &[(String, Value)]| -> u64 {
-            pairs.iter().map(|(_, pair)| number(pair, "repaired")).sum()
+            pairs.iter().map(|(_, pair)| counter(pair, "repaired")).sum()
         };
         (done && now.len() == 6).then(|| repaired(&now) - repaired(&before))
     })
@@ -49,7 +49,7 @@ fn a_round_of_all(cluster: &Cluster) -> u64 {
 
 /// Returns whether every node has the same copy of a key. Returns false if a node that just started
 /// is not reachable yet.
-fn all_alike(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
+fn is_identical_everywhere(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
     let client = cluster.client(0);
     let copy = |on: &str| {
         let (node, keyspace) = (on.into(), keyspace.into());
@@ -62,14 +62,14 @@ fn all_alike(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
 }
 
 /// Pauses hinted handoff on these nodes, so that only anti-entropy can repair missed writes.
-fn without_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
+fn pause_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
     for node in nodes {
-        ok(cluster.kvctl_via(via, &["hints", "pause", "--node", node]));
+        run_ok(cluster.kvctl_via(via, &["hints", "pause", "--node", node]));
     }
 }
 
 #[test]
-fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
+fn anti_entropy_repairs_missed_writes_without_reads() {
     let mut cluster = start();
     let keyspaces = ["default", "strict"];
     // Write values before n3 goes down, so that it also misses overwrites and deletes.
@@ -78,24 +78,26 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
         range.map(line).collect::<String>().into_bytes()
     };
     for keyspace in keyspaces {
-        ok(cluster.kvctl(&["load", "-", "-k", keyspace]).stdin(&lines(0..60, "old")));
+        run_ok(cluster.kvctl(&["load", "-", "-k", keyspace]).stdin(&lines(0..60, "old")));
         for key in ["k0", "k59"] {
             eventually("the old values to reach all replicas", || {
-                all_alike(&cluster, keyspace, key).then_some(())
+                is_identical_everywhere(&cluster, keyspace, key).then_some(())
             });
         }
     }
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
     cluster.wait_until_up(1, &["n1", "n2"]);
-    without_handoff(&cluster, 0, &["n1", "n2"]);
+    pause_handoff(&cluster, 0, &["n1", "n2"]);
     for (via, keyspace) in keyspaces.into_iter().enumerate() {
-        ok(cluster.kvctl_via(via, &["load", "-", "-k", keyspace]).stdin(&lines(20..200, "new")));
+        run_ok(
+            cluster.kvctl_via(via, &["load", "-", "-k", keyspace]).stdin(&lines(20..200, "new")),
+        );
         let keys: Vec<String> = (40..80).map(|i| format!("k{i}")).collect();
-        ok(cluster.kvctl_via(via, &["delete", "-k", keyspace]).args_of(&keys));
+        run_ok(cluster.kvctl_via(via, &["delete", "-k", keyspace]).with_args(&keys));
     }
     eventually("n1 to report a failed round with n3", || {
-        let down = pairs(&cluster, 0);
+        let down = repair_status(&cluster, 0);
         let to_n3 = down.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3")?;
         (to_n3.1["state"] == "failed").then_some(())
     });
@@ -106,20 +108,21 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
         for i in 0..200 {
             let key = format!("k{i}");
             eventually(&format!("{keyspace}/{key} to be identical on all replicas"), || {
-                all_alike(&cluster, keyspace, &key).then_some(())
+                is_identical_everywhere(&cluster, keyspace, &key).then_some(())
             });
         }
-        let gone = cluster.copy_in(keyspace, 0, "n3", b"k50");
+        let gone = cluster.read_copy_in(keyspace, 0, "n3", b"k50");
         assert!(gone.copies.iter().all(|copy| copy.tombstone), "{gone:?}");
-        let new = cluster.copy_in(keyspace, 0, "n3", b"k150");
+        let new = cluster.read_copy_in(keyspace, 0, "n3", b"k150");
         assert_eq!(new.copies[0].value, "new 150");
     }
-    let repaired: u64 = pairs(&cluster, 0).iter().map(|(_, pair)| number(pair, "repaired")).sum();
+    let repaired: u64 =
+        repair_status(&cluster, 0).iter().map(|(_, pair)| counter(pair, "repaired")).sum();
     assert!(repaired > 0, "anti-entropy must report the repairs");
 
-    a_round_of_all(&cluster); // let in-progress rounds finish
-    assert_eq!(a_round_of_all(&cluster), 0, "replicas in sync need no repair");
-    for (node, pair) in pairs(&cluster, 0) {
+    wait_for_full_round(&cluster); // let in-progress rounds finish
+    assert_eq!(wait_for_full_round(&cluster), 0, "replicas in sync need no repair");
+    for (node, pair) in repair_status(&cluster, 0) {
         assert!(pair["matched_at"].is_string(), "{node} {pair}");
         assert_eq!(pair["error"], Value::Null, "{node} {pair}");
         assert_eq!(pair["leaves_set_right"], "0", "{node} {pair}");
@@ -127,58 +130,58 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
 }
 
 #[test]
-fn a_value_that_one_node_alone_has_spreads_to_all() {
+fn value_on_a_single_replica_spreads_to_all() {
     let mut cluster = start();
-    ok(cluster.kvctl(&["keyspaces", "create", "loose", "--w", "1", "--r", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "loose", "--w", "1", "--r", "1"]));
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     cluster.wait_until_up(2, &["n3"]);
-    without_handoff(&cluster, 2, &["n3"]);
-    ok(cluster.kvctl_via(2, &["put", "lone", "value", "-k", "loose", "--blind"]));
+    pause_handoff(&cluster, 2, &["n3"]);
+    run_ok(cluster.kvctl_via(2, &["put", "lone", "value", "-k", "loose", "--blind"]));
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     eventually("the value to reach all replicas", || {
-        all_alike(&cluster, "loose", "lone").then_some(())
+        is_identical_everywhere(&cluster, "loose", "lone").then_some(())
     });
 }
 
 #[test]
-fn repair_can_be_off_and_asked_for() {
+fn repair_can_be_started_manually_when_disabled() {
     let mut cluster =
         Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    without_handoff(&cluster, 0, &["n1", "n2"]);
-    ok(cluster.kvctl_via(0, &["put", "k", "v", "--blind"]));
+    pause_handoff(&cluster, 0, &["n1", "n2"]);
+    run_ok(cluster.kvctl_via(0, &["put", "k", "v", "--blind"]));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    for (node, pair) in pairs(&cluster, 0) {
+    for (node, pair) in repair_status(&cluster, 0) {
         assert_eq!(pair["state"], "never", "{node} {pair}");
         assert_eq!(pair["matched_at"], Value::Null, "{node} {pair}");
     }
-    assert!(!cluster.copy(0, "n3", b"k").present);
-    ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
+    assert!(!cluster.read_copy(0, "n3", b"k").present);
+    run_ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
     eventually("n1 to synchronize n3", || {
-        let now = pairs(&cluster, 0);
+        let now = repair_status(&cluster, 0);
         let to_n3 = now.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3").unwrap();
         (to_n3.1["state"] == "matched").then(|| assert_eq!(to_n3.1["repaired"], "1"))
     });
-    assert!(all_alike(&cluster, "default", "k"));
+    assert!(is_identical_everywhere(&cluster, "default", "k"));
 }
 
 #[test(long, needs(STRACE))]
-fn a_round_waits_for_a_peer_whose_checkpoint_takes_longer_than_a_call_may() {
+fn round_waits_for_a_peer_whose_checkpoint_outlasts_the_call_timeout() {
     let cluster =
         Cluster::start_with(2, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     cluster.wait_until_up(0, &["n1", "n2"]);
     let (pid, file) =
         (cluster.nodes[1].pid(), cluster.nodes[1].data_dir.join("store/shard-0.redb"));
-    let _slow = tests::faults::Failing::hangs_once(pid, "fdatasync", 35, &file);
-    ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
-    ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
+    let _slow = tests::faults::SyscallFault::delay_once(pid, "fdatasync", 35, &file);
+    run_ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
+    run_ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
     let (_, pair) = eventually("the round to finish", || {
-        pairs(&cluster, 0).into_iter().find(|(_, pair)| number(pair, "rounds") > 0)
+        repair_status(&cluster, 0).into_iter().find(|(_, pair)| counter(pair, "rounds") > 0)
     });
     assert_eq!(pair["state"], "matched", "{pair}");
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 
 /// The number of hints to create. `HINT_BYTES` is the size of each.
 const HINTS: usize = 40;
@@ -16,48 +16,49 @@ const HINT_BYTES: usize = 512 * 1024;
 
 /// The time after which a stalled connection is dropped. A request queued behind bulk traffic would
 /// wait at least this long.
-const FOUND_DEAD_WITHIN: Duration = Duration::from_secs(5);
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The request timeout. It exceeds [`LINK_TIMEOUT`], so that a stalled request does not end by its
 /// own deadline.
-const PATIENCE_MS: u32 = 20_000;
+const REQUEST_TIMEOUT_MS: u32 = 20_000;
 
 /// A TCP proxy for a node. While `is_stalling` is set, new connections stall after sending a small
 /// amount of data.
-struct Way {
+struct StallingProxy {
     address: String,
-    narrow: Arc<AtomicBool>,
-    stuck: Arc<AtomicUsize>,
+    is_stalling: Arc<AtomicBool>,
+    stalled_count: Arc<AtomicUsize>,
 }
 
-impl Way {
-    fn to(node: String) -> Self {
+impl StallingProxy {
+    fn start(node: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (narrow, stuck) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let way = Self { address, narrow: Arc::clone(&narrow), stuck: Arc::clone(&stuck) };
+        let proxy =
+            Self { address, is_stalling: Arc::clone(&narrow), stalled_count: Arc::clone(&stuck) };
         thread::spawn(move || {
             for from in listener.incoming().map_while(Result::ok) {
                 let Ok(to) = TcpStream::connect(&node) else { continue };
                 let (back, forth) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                thread::spawn(move || pass(&to, &back, usize::MAX));
+                thread::spawn(move || forward(&to, &back, usize::MAX));
                 let left = if narrow.load(Ordering::SeqCst) { HINT_BYTES / 2 } else { usize::MAX };
                 let stuck = Arc::clone(&stuck);
                 thread::spawn(move || {
-                    if pass(&from, &forth, left) {
+                    if forward(&from, &forth, left) {
                         stuck.fetch_add(1, Ordering::SeqCst);
                         thread::sleep(Duration::from_secs(600)); // both ends stay open
                     }
                 });
             }
         });
-        way
+        proxy
     }
 }
 
 /// Forwards bytes until either side closes. Returns true if it stopped because `left` bytes were
 /// forwarded.
-fn pass(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
+fn forward(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
     let mut buffer = [0; 16 * 1024];
     while left > 0 {
         let read = from.read(&mut buffer).unwrap_or(0);
@@ -72,7 +73,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
 }
 
 /// Returns the number of hints that n1 stores for n3.
-fn kept(cluster: &Cluster) -> usize {
+fn pending_hints(cluster: &Cluster) -> usize {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", "n1", "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     let of_n3 = listed["data"].as_array().unwrap().iter().filter(|hint| hint["target"] == "n3");
@@ -80,13 +81,13 @@ fn kept(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
+fn stalled_bulk_transfer_does_not_delay_requests_to_the_same_node() {
     let off = [("KVD_REPAIR_EVERY", "off".to_owned()), ("KVD_GC_AFTER", "off".to_owned())];
     let mut cluster = Cluster::blank_with(3, |node| node.env = off.to_vec());
-    let way = Way::to(cluster.nodes[2].address.clone());
+    let proxy = StallingProxy::start(cluster.nodes[2].address.clone());
     let member = |at: usize| format!("n{}={}", at + 1, cluster.nodes[at].address);
-    let members = [member(0), member(1), format!("n3={}", way.address)];
-    ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).args_of(&members));
+    let members = [member(0), member(1), format!("n3={}", proxy.address)];
+    run_ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).with_args(&members));
 
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
@@ -96,27 +97,29 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
         let put = PutRequest { key: format!("large{i}").into(), value, ..Default::default() };
         cluster.block_on(async { client.kv().put(put).await }).unwrap();
     }
-    eventually("a hint for every write", || (kept(&cluster) == HINTS).then_some(()));
-    ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
+    eventually("a hint for every write", || (pending_hints(&cluster) == HINTS).then_some(()));
+    run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
 
-    let told = cluster.nodes[0].log().len();
-    way.narrow.store(true, Ordering::SeqCst);
-    ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
-    eventually("hint delivery to stall", || (way.stuck.load(Ordering::SeqCst) > 0).then_some(()));
+    let log_offset = cluster.nodes[0].log().len();
+    proxy.is_stalling.store(true, Ordering::SeqCst);
+    run_ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
+    eventually("hint delivery to stall", || {
+        (proxy.stalled_count.load(Ordering::SeqCst) > 0).then_some(())
+    });
     let (began, mut slowest, mut done) = (Instant::now(), Duration::ZERO, 0);
     // Run for as long as it takes to detect a dead connection.
-    while began.elapsed() < FOUND_DEAD_WITHIN || done < 50 {
+    while began.elapsed() < LINK_TIMEOUT || done < 50 {
         let key = format!("k{}", done % 10);
         let put = PutRequest {
             key: key.clone().into(),
             value: vec![b'v'; 1000].into(),
             w: Some(3),
-            timeout_ms: PATIENCE_MS,
+            timeout_ms: REQUEST_TIMEOUT_MS,
             ..Default::default()
         };
-        let (r, timeout_ms) = (Some(3), PATIENCE_MS);
+        let (r, timeout_ms) = (Some(3), REQUEST_TIMEOUT_MS);
         let get = GetRequest { key: key.into(), r, timeout_ms, ..Default::default() };
         let started = Instant::now();
         cluster.block_on(async {
@@ -128,16 +131,23 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
         done += 1;
     }
     eprintln!("{done} puts and gets, the slowest pair {slowest:?}");
-    assert!(slowest < FOUND_DEAD_WITHIN, "the slowest of {done} took {slowest:?}");
-    assert_eq!(kept(&cluster), HINTS, "hint delivery must stay stalled");
-    let up = ok(cluster.kvctl_via(0, &["nodes", "list", "--state", "up", "-o", "name"]));
-    assert_eq!(text(&up).split_whitespace().count(), 3, "a stalled bulk connection must not mark the node as down");
+    assert!(slowest < LINK_TIMEOUT, "the slowest of {done} took {slowest:?}");
+    assert_eq!(pending_hints(&cluster), HINTS, "hint delivery must stay stalled");
+    let up = run_ok(cluster.kvctl_via(0, &["nodes", "list", "--state", "up", "-o", "name"]));
+    assert_eq!(
+        text(&up).split_whitespace().count(),
+        3,
+        "a stalled bulk connection must not mark the node as down"
+    );
 
     // The stalled connection is dropped and replaced.
-    way.narrow.store(false, Ordering::SeqCst);
-    eventually("all hints to be delivered", || (kept(&cluster) == 0).then_some(()));
-    let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, b"large0"));
+    proxy.is_stalling.store(false, Ordering::SeqCst);
+    eventually("all hints to be delivered", || (pending_hints(&cluster) == 0).then_some(()));
+    let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, b"large0"));
     assert!(three.present && one.digest == three.digest);
     let log = cluster.nodes[0].log();
-    assert!(!log[told..].contains("lost peer connection to n3"), "the request connection must stay intact: {log}");
+    assert!(
+        !log[log_offset..].contains("lost peer connection to n3"),
+        "the request connection must stay intact: {log}"
+    );
 }

@@ -5,16 +5,16 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::path::Path;
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 
 const KEYS: usize = 40;
 
 /// Starts three nodes with a strict keyspace whose newest values are only on n1 and n2. Leaves n1
 /// and n3 down.
-fn written_to_two() -> Cluster {
+fn start_with_values_on_two_nodes() -> Cluster {
     // Periodic anti-entropy is off, so only data-loss recovery makes n2 synchronize.
-    let mut cluster = all_off();
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    let mut cluster = start_without_anti_entropy();
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     put_all(&cluster, "old");
     cluster.nodes[2].kill();
     put_all(&cluster, "new");
@@ -24,7 +24,7 @@ fn written_to_two() -> Cluster {
 
 fn put_all(cluster: &Cluster, value: &str) {
     for i in 0..KEYS {
-        ok(cluster.kvctl_via(1, &["put", "-k", "strict", &format!("k{i}"), value]));
+        run_ok(cluster.kvctl_via(1, &["put", "-k", "strict", &format!("k{i}"), value]));
     }
 }
 
@@ -37,7 +37,7 @@ fn get(cluster: &Cluster, via: usize, i: usize) -> (Option<i32>, Vec<u8>) {
 /// Starts n2 on its remaining data together with n3, which missed the newest values, and asserts
 /// that no get returns a stale or missing value. Then restarts n1, which has the values, and checks
 /// that n2 recovers.
-fn no_get_forgets(cluster: &mut Cluster) {
+fn assert_no_stale_reads_until_recovered(cluster: &mut Cluster) {
     cluster.nodes[2].start();
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n2", "n3"]);
@@ -52,12 +52,15 @@ fn no_get_forgets(cluster: &mut Cluster) {
         let dump = run(cluster.kvctl_via(via, &["dump", "-k", "strict", "--timeout", "5s"]));
         assert_ne!(dump.status.code(), Some(0), "an incomplete dump must fail");
     }
-    let status = text(&ok(cluster.kvctl_via(1, &["status"])));
-    assert!(status.contains("n2 lost data and is excluded from read quorums until it is in sync"), "{status}");
+    let status = text(&run_ok(cluster.kvctl_via(1, &["status"])));
+    assert!(
+        status.contains("n2 lost data and is excluded from read quorums until it is in sync"),
+        "{status}"
+    );
     // n2 still coordinates puts if no other node can.
-    ok(cluster.kvctl_via(1, &["nodes", "drain", "n3", "--yes"]));
-    ok(cluster.kvctl_via(1, &["put", "-k", "strict", "besides", "v", "--blind"]));
-    ok(cluster.kvctl_via(1, &["nodes", "undrain", "n3", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n3", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["put", "-k", "strict", "besides", "v", "--blind"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "undrain", "n3", "--yes"]));
 
     cluster.nodes[0].start();
     eventually("n2 to count toward read quorums again", || {
@@ -79,17 +82,17 @@ fn no_get_forgets(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_wiped_node_has_no_vote_until_it_is_level() {
-    let mut cluster = written_to_two();
+fn wiped_node_is_excluded_from_reads_until_in_sync() {
+    let mut cluster = start_with_values_on_two_nodes();
     assert!(cluster.nodes[1].stop().success());
     std::fs::remove_dir_all(cluster.nodes[1].data_dir.join("store")).unwrap();
-    no_get_forgets(&mut cluster);
+    assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
 #[test]
-fn a_node_on_an_older_database_has_no_vote_until_it_is_level() {
-    let mut cluster = all_off();
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+fn node_with_an_older_database_is_excluded_from_reads_until_in_sync() {
+    let mut cluster = start_without_anti_entropy();
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     put_all(&cluster, "old");
     let store = cluster.nodes[1].data_dir.join("store");
     let backup = tempfile::tempdir().unwrap();
@@ -104,16 +107,16 @@ fn a_node_on_an_older_database_has_no_vote_until_it_is_level() {
     cluster.nodes[1].kill();
     std::fs::remove_dir_all(&store).unwrap();
     copy_files(backup.path(), &store);
-    no_get_forgets(&mut cluster);
+    assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
 #[test]
-fn a_node_put_back_from_a_copy_made_while_it_ran_has_no_vote_until_it_is_level() {
-    let mut cluster = all_off();
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+fn node_restored_from_a_live_copy_is_excluded_from_reads_until_in_sync() {
+    let mut cluster = start_without_anti_entropy();
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     put_all(&cluster, "old");
     let (data, backup) = (cluster.nodes[1].data_dir.clone(), tempfile::tempdir().unwrap());
-    copy_all(&data, backup.path());
+    copy_data_dir(&data, backup.path());
     put_all(&cluster, "newer");
     // n3 learns n2's write position, and persists it when its connection to n2 is lost.
     eventually("n3 to learn n2's write position", || {
@@ -131,15 +134,20 @@ fn a_node_put_back_from_a_copy_made_while_it_ran_has_no_vote_until_it_is_level()
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     std::fs::remove_dir_all(&data).unwrap();
-    copy_all(backup.path(), &data);
-    no_get_forgets(&mut cluster);
+    copy_data_dir(backup.path(), &data);
+    assert_no_stale_reads_until_recovered(&mut cluster);
     let log = cluster.nodes[1].log();
-    assert!(log.contains("this node lost writes that were on its disk: n3 has seen a later WAL position"), "{log}");
+    assert!(
+        log.contains(
+            "this node lost writes that were on its disk: n3 has seen a later WAL position"
+        ),
+        "{log}"
+    );
 }
 
 #[test]
-fn a_node_whose_log_is_damaged_has_no_vote_until_it_is_level() {
-    let mut cluster = written_to_two();
+fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
+    let mut cluster = start_with_values_on_two_nodes();
     cluster.nodes[1].kill();
     let store = cluster.nodes[1].data_dir.join("store");
     let mut damaged = 0;
@@ -160,12 +168,12 @@ fn a_node_whose_log_is_damaged_has_no_vote_until_it_is_level() {
         std::fs::write(&path, bytes).unwrap();
     }
     assert!(damaged > KEYS / 2, "too few values found in the WAL: {damaged}");
-    no_get_forgets(&mut cluster);
+    assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
 /// Wipes n2 and leaves it as the only running node, after it has received the cluster layout but
 /// before it has recovered `k`.
-fn wiped_and_alone(cluster: &mut Cluster) {
+fn wipe_and_isolate_n2(cluster: &mut Cluster) {
     for node in [0, 2] {
         assert!(cluster.nodes[node].stop().success());
     }
@@ -179,26 +187,26 @@ fn wiped_and_alone(cluster: &mut Cluster) {
             run(cluster.kvctl_via(1, &["ring", "show"])).status.success().then_some(())
         });
         cluster.nodes[0].kill();
-        (!cluster.copy(1, "n2", b"k").present).then_some(())
+        (!cluster.read_copy(1, "n2", b"k").present).then_some(())
     });
 }
 
 /// Writes through n2 once it has detected that the other nodes are down.
-fn put_alone(cluster: &Cluster, value: &str) {
+fn put_on_n2_only(cluster: &Cluster, value: &str) {
     eventually("n2 to accept a write alone", || {
         let put = ["put", "k", value, "--blind", "--w", "1"];
         run(cluster.kvctl_via(1, &put)).status.success().then_some(())
     });
-    assert!(cluster.copy(1, "n2", b"k").present);
+    assert!(cluster.read_copy(1, "n2", b"k").present);
 }
 
-fn all_back(cluster: &mut Cluster) {
+fn restart_other_nodes(cluster: &mut Cluster) {
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
 }
 
-fn all_off() -> Cluster {
+fn start_without_anti_entropy() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
 
@@ -206,15 +214,15 @@ fn all_off() -> Cluster {
 /// looks already seen and every replica drops it.
 #[test]
 fn a_wiped_coordinator_reuses_no_causal_history() {
-    let mut cluster = all_off();
+    let mut cluster = start_without_anti_entropy();
     let seen = cluster.dir().join("seen").display().to_string();
-    ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
-    ok(cluster.kvctl_via(1, &["get", "k", "--context-out", &seen]));
+    run_ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
+    run_ok(cluster.kvctl_via(1, &["get", "k", "--context-out", &seen]));
     let context = format!("@{seen}");
-    ok(cluster.kvctl_via(1, &["put", "k", "second", "--w", "3", "--context", &context]));
-    wiped_and_alone(&mut cluster);
-    put_alone(&cluster, "third");
-    all_back(&mut cluster);
+    run_ok(cluster.kvctl_via(1, &["put", "k", "second", "--w", "3", "--context", &context]));
+    wipe_and_isolate_n2(&mut cluster);
+    put_on_n2_only(&cluster, "third");
+    restart_other_nodes(&mut cluster);
     for via in 0..3 {
         eventually("both values", || {
             let got = run(cluster.kvctl_via(via, &["get", "k", "--r", "3", "-o", "json"]));
@@ -227,23 +235,23 @@ fn a_wiped_coordinator_reuses_no_causal_history() {
 /// A tombstone that other replicas still have must not cover a new value from a coordinator that
 /// lost that tombstone.
 #[test]
-fn a_tombstone_elsewhere_never_dooms_a_key_made_anew() {
-    let mut cluster = all_off();
-    ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
-    ok(cluster.kvctl_via(1, &["delete", "k", "--w", "3"]));
-    wiped_and_alone(&mut cluster);
-    put_alone(&cluster, "second");
-    all_back(&mut cluster);
+fn tombstone_on_other_replicas_does_not_cover_a_recreated_key() {
+    let mut cluster = start_without_anti_entropy();
+    run_ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
+    run_ok(cluster.kvctl_via(1, &["delete", "k", "--w", "3"]));
+    wipe_and_isolate_n2(&mut cluster);
+    put_on_n2_only(&cluster, "second");
+    restart_other_nodes(&mut cluster);
     for via in 0..3 {
-        assert_eq!(ok(cluster.kvctl_via(via, &["get", "k", "--r", "3"])), b"second");
+        assert_eq!(run_ok(cluster.kvctl_via(via, &["get", "k", "--r", "3"])), b"second");
     }
 }
 
 /// The sibling limit must be checked against a complete copy. A replica that lost data must not
 /// accept a put that a complete replica would reject.
 #[test]
-fn a_put_that_a_replica_refuses_for_its_siblings_is_not_taken_by_one_that_lost_them() {
-    let mut cluster = all_off();
+fn replica_that_lost_data_does_not_bypass_the_sibling_limit() {
+    let mut cluster = start_without_anti_entropy();
     let client = cluster.client(2);
     let put = |value: usize| {
         let (key, value) = (b"k".as_slice().into(), value.to_string().into_bytes().into());
@@ -263,7 +271,7 @@ fn a_put_that_a_replica_refuses_for_its_siblings_is_not_taken_by_one_that_lost_t
     assert!(text(&put.stderr).contains("TOO_MANY_SIBLINGS"), "{put:?}");
 }
 
-fn copy_all(from: &Path, to: &Path) {
+fn copy_data_dir(from: &Path, to: &Path) {
     copy_files(&from.join("store"), &to.join("store"));
     std::fs::copy(from.join("identity.toml"), to.join("identity.toml")).unwrap();
 }

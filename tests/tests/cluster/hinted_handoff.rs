@@ -5,7 +5,7 @@ use proto::v1::{GetClusterRequest, LocateRequest, PutRequest};
 use rustix::process::Signal;
 use std::time::Duration;
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 
 fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
     // The command exits with 12 if a node is down, and lists that node as unreachable.
@@ -15,7 +15,7 @@ fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
 }
 
 /// Returns the number of hints that the node at `position` reports for `target`.
-fn kept(cluster: &Cluster, position: usize, target: &str) -> u64 {
+fn pending_hints(cluster: &Cluster, position: usize, target: &str) -> u64 {
     let name = format!("n{}", position + 1);
     let hints = hints(cluster, position);
     let of = hints.iter().filter(|hint| hint["node"] == name && hint["target"] == target);
@@ -24,7 +24,7 @@ fn kept(cluster: &Cluster, position: usize, target: &str) -> u64 {
 
 /// Returns n3's replication lag as reported by `kvctl nodes show`.
 fn lag(cluster: &Cluster) -> serde_json::Value {
-    let shown = ok(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
+    let shown = run_ok(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
     shown["data"]["lag"].clone()
 }
@@ -32,7 +32,7 @@ fn lag(cluster: &Cluster) -> serde_json::Value {
 /// Returns the number of keys that n3 is missing according to `ring show`, summed over all
 /// partitions, and whether the lag of every partition is known.
 fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
-    let shown = ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
+    let shown = run_ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
     let partitions = shown["data"]["partitions"].as_array().unwrap();
     assert_eq!(partitions.len(), 256);
@@ -43,10 +43,11 @@ fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
 }
 
 /// Finds a key whose primary replicas are exactly the nodes with these indexes.
-fn key_of(cluster: &Cluster, homes: &[usize]) -> String {
-    let client = cluster.client(homes[0]);
-    let mut wanted: Vec<String> = homes.iter().map(|home| format!("n{}", home + 1)).collect();
-    wanted.sort();
+fn find_key_on(cluster: &Cluster, primaries: &[usize]) -> String {
+    let client = cluster.client(primaries[0]);
+    let mut expected_names: Vec<String> =
+        primaries.iter().map(|primary| format!("n{}", primary + 1)).collect();
+    expected_names.sort();
     (0..)
         .map(|i| format!("key-{i}"))
         .find(|key| {
@@ -56,7 +57,7 @@ fn key_of(cluster: &Cluster, homes: &[usize]) -> String {
             let mut found: Vec<String> =
                 located.filter(|it| !it.fallback).map(|it| it.node).collect();
             found.sort();
-            found == wanted
+            found == expected_names
         })
         .unwrap()
 }
@@ -69,18 +70,18 @@ fn wait_until_down(cluster: &Cluster, via: usize, count: usize) {
 }
 
 #[test]
-fn a_node_that_was_away_is_given_what_it_missed_without_anybody_reading() {
+fn restarted_node_receives_missed_writes_without_reads() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
     wait_until_down(&cluster, 0, 1);
     for i in 0..40 {
-        ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &format!("v{i}")]));
+        run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &format!("v{i}")]));
     }
-    ok(cluster.kvctl_via(0, &["delete", "k0"]));
+    run_ok(cluster.kvctl_via(0, &["delete", "k0"]));
     // Each write's coordinator stores its hint. Handoff is paused below, so that a hint holder can
     // be killed before delivery.
     eventually("a hint for every write", || {
-        (kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3") == 40).then_some(())
+        (pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3") == 40).then_some(())
     });
     eventually("n3's lag to be reported", || {
         let lag = lag(&cluster);
@@ -88,18 +89,18 @@ fn a_node_that_was_away_is_given_what_it_missed_without_anybody_reading() {
     });
     assert_eq!(lag_by_partition(&cluster), (40, true));
     for holder in ["n1", "n2"] {
-        ok(cluster.kvctl_via(0, &["hints", "pause", "--node", holder]));
+        run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", holder]));
     }
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    assert_eq!(kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3"), 40);
+    assert_eq!(pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3"), 40);
     // Hints survive a crash of their holder, which resumes delivery automatically.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
-    eventually("n1 to deliver its hints", || (kept(&cluster, 0, "n3") == 0).then_some(()));
-    assert!(kept(&cluster, 1, "n3") > 0, "handoff on n2 is still paused");
-    ok(cluster.kvctl_via(0, &["hints", "resume"]));
+    eventually("n1 to deliver its hints", || (pending_hints(&cluster, 0, "n3") == 0).then_some(()));
+    assert!(pending_hints(&cluster, 1, "n3") > 0, "handoff on n2 is still paused");
+    run_ok(cluster.kvctl_via(0, &["hints", "resume"]));
     eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
     eventually("n3 to be reported as in sync", || {
         let lag = lag(&cluster);
@@ -109,42 +110,42 @@ fn a_node_that_was_away_is_given_what_it_missed_without_anybody_reading() {
     eventually("no partition to lag", || (lag_by_partition(&cluster) == (0, true)).then_some(()));
     for i in 0..40 {
         let key = format!("k{i}");
-        let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, key.as_bytes()));
+        let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()));
         assert!(three.present, "{key}");
         assert_eq!(one.digest, three.digest, "{key}");
     }
 }
 
 #[test]
-fn with_two_homes_down_fallbacks_count_and_serve_and_hand_over() {
+fn fallbacks_serve_requests_and_hand_off_when_two_primaries_are_down() {
     let mut cluster = Cluster::start(5);
-    let key = key_of(&cluster, &[0, 1, 2]);
-    ok(cluster.kvctl_via(0, &["put", &key, "before"]));
+    let key = find_key_on(&cluster, &[0, 1, 2]);
+    run_ok(cluster.kvctl_via(0, &["put", &key, "before"]));
     for dead in [1, 2] {
         cluster.nodes[dead].kill();
     }
     [0, 3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 2));
     // W = 2 is met by the remaining primary and a fallback, or by both fallbacks if they respond
     // before the primary has synced the write.
-    let put = ok(cluster.kvctl_via(3, &["put", &key, "after", "-o", "json"]));
+    let put = run_ok(cluster.kvctl_via(3, &["put", &key, "after", "-o", "json"]));
     let put: serde_json::Value = serde_json::from_slice(&put).unwrap();
     let [replied, hinted] = ["replied", "hinted"].map(|it| put["quorum"][it].as_array().unwrap());
     assert!(replied.iter().all(|node| node == "n1"), "{put}");
     assert!(!hinted.is_empty() && hinted.iter().all(|node| node == "n4" || node == "n5"), "{put}");
     assert!(replied.len() + hinted.len() >= 2, "{put}");
     for via in [0, 3, 4] {
-        assert_eq!(ok(cluster.kvctl_via(via, &["get", &key])), b"after");
+        assert_eq!(run_ok(cluster.kvctl_via(via, &["get", &key])), b"after");
     }
     for dead in [1, 2] {
         cluster.nodes[dead].start();
     }
     eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
-    let copies = ["n1", "n2", "n3"].map(|on| cluster.copy(0, on, key.as_bytes()).digest);
+    let copies = ["n1", "n2", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()).digest);
     assert!(copies.iter().all(|copy| *copy == copies[0] && !copy.is_empty()));
 }
 
 /// Returns the number of keys on each node, as reported by n1.
-fn keys(cluster: &Cluster) -> Vec<u64> {
+fn key_counts(cluster: &Cluster) -> Vec<u64> {
     let ask = GetClusterRequest::default();
     let client = cluster.client(0);
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
@@ -152,15 +153,15 @@ fn keys(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
+fn started_write_reaches_every_replica_despite_a_timeout() {
     let mut cluster =
         Cluster::start_with(4, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
-    ok(cluster.kvctl(&["keyspaces", "create", "everywhere", "--n", "4", "--w", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "everywhere", "--n", "4", "--w", "1"]));
     let clients = [0, 1, 3].map(|via| cluster.client(via));
-    let put = |number: usize, request: PutRequest, patience: Option<Duration>| {
+    let put = |number: usize, request: PutRequest, timeout: Option<Duration>| {
         let (key, value) = (format!("k{number}").into(), "v".into());
         let mut request = tonic::Request::new(PutRequest { key, value, ..request });
-        patience.into_iter().for_each(|patience| request.set_timeout(patience));
+        timeout.into_iter().for_each(|timeout| request.set_timeout(timeout));
         let mut kv = clients[number % 3].kv();
         async move { kv.put(request).await }
     };
@@ -173,7 +174,7 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
         cluster.block_on(join_all(short)).iter().any(Result::is_err).then_some(())
     });
     eventually("all nodes to have the same number of keys", || {
-        let keys = keys(&cluster);
+        let keys = key_counts(&cluster);
         (keys.len() == 4 && keys[0] > 0 && keys.iter().all(|of| *of == keys[0])).then_some(())
     });
 
@@ -195,7 +196,10 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
             )
         });
         for unmet in long.iter().filter_map(|done| done.as_ref().err()) {
-            assert!(!unmet.message().contains("did not respond within"), "the put must not reach its deadline: {unmet}");
+            assert!(
+                !unmet.message().contains("did not respond within"),
+                "the put must not reach its deadline: {unmet}"
+            );
         }
         cluster.nodes[2].kill(); // discards the writes queued for it
         cluster.nodes[2].start();
@@ -207,7 +211,7 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
             let preference = located.into_inner().preference.into_iter();
             let replicas: Vec<String> =
                 preference.filter(|it| !it.fallback).map(|it| it.node).collect();
-            let has_key = |node: &String| cluster.copy(0, node, key.as_bytes()).present;
+            let has_key = |node: &String| cluster.read_copy(0, node, key.as_bytes()).present;
             let has_timed_out = short.get(index).is_some_and(Result::is_err);
             if has_timed_out && !replicas.iter().any(has_key) {
                 continue; // the write never began
@@ -222,16 +226,16 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
 }
 
 #[test]
-fn with_every_home_down_sloppy_takes_writes_and_strict_refuses_in_words() {
+fn sloppy_accepts_and_strict_rejects_writes_when_all_primaries_are_down() {
     let mut cluster = Cluster::start(5);
-    ok(cluster.kvctl(&["keyspaces", "create", "exact", "--mode", "strict"]));
-    let key = key_of(&cluster, &[0, 1, 2]);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "exact", "--mode", "strict"]));
+    let key = find_key_on(&cluster, &[0, 1, 2]);
     for dead in 0..3 {
         cluster.nodes[dead].kill();
     }
     [3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 3));
-    ok(cluster.kvctl_via(3, &["put", &key, "sloppy", "--blind", "--w", "1"]));
-    ok(cluster.kvctl_via(4, &["put", &key, "both", "--blind", "--w", "2"]));
+    run_ok(cluster.kvctl_via(3, &["put", &key, "sloppy", "--blind", "--w", "1"]));
+    run_ok(cluster.kvctl_via(4, &["put", &key, "both", "--blind", "--w", "2"]));
     let read = run(cluster.kvctl_via(4, &["get", &key, "--sibling", "all", "-o", "json"]));
     assert!(text(&read.stdout).contains("value"), "{}", text(&read.stderr));
     let refused =
@@ -244,14 +248,14 @@ fn with_every_home_down_sloppy_takes_writes_and_strict_refuses_in_words() {
     }
     eventually("all hints to be delivered", || hints(&cluster, 3).is_empty().then_some(()));
     // Each blind put becomes a sibling on every primary replica.
-    let copies = ["n1", "n2", "n3"].map(|on| cluster.copy(3, on, key.as_bytes()));
+    let copies = ["n1", "n2", "n3"].map(|on| cluster.read_copy(3, on, key.as_bytes()));
     for copy in &copies {
         assert_eq!((copy.copies.len(), &copy.digest), (2, &copies[0].digest));
     }
 }
 
 #[test]
-fn at_its_bound_a_hint_store_refuses_no_write_and_comparing_finds_the_rest() {
+fn full_hint_store_rejects_no_write_and_anti_entropy_repairs_the_rest() {
     const KEYS: usize = 60;
     let mut cluster = Cluster::start_with(3, |node| {
         node.env = vec![("KVD_HINT_MIB", "1".into()), ("KVD_REPAIR_EVERY", "off".into())];
@@ -261,24 +265,27 @@ fn at_its_bound_a_hint_store_refuses_no_write_and_comparing_finds_the_rest() {
     wait_until_down(&cluster, 1, 1);
     let value = "v".repeat(100_000);
     for i in 0..KEYS {
-        ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value]));
+        run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value]));
     }
     let overflowed = |hint: &serde_json::Value| hint["overflowed"] == true;
     eventually("both hint stores to be full", || {
         (hints(&cluster, 0).iter().filter(|hint| overflowed(hint)).count() == 2).then_some(())
     });
-    assert!(kept(&cluster, 0, "n3") < KEYS as u64 / 2, "some hints must have been dropped");
+    assert!(
+        pending_hints(&cluster, 0, "n3") < KEYS as u64 / 2,
+        "some hints must have been dropped"
+    );
     assert_eq!(lag(&cluster)["more"], true);
 
     cluster.nodes[2].start();
     eventually("the stored hints to be delivered", || {
-        (kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3") == 0).then_some(())
+        (pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3") == 0).then_some(())
     });
     // The lag is reported as incomplete until anti-entropy has compared the replicas.
     assert_eq!(lag(&cluster)["more"], true);
-    let missing = |key: usize| !cluster.copy(0, "n3", format!("k{key}").as_bytes()).present;
+    let missing = |key: usize| !cluster.read_copy(0, "n3", format!("k{key}").as_bytes()).present;
     assert!((0..KEYS).any(missing));
-    ok(cluster.kvctl_via(0, &["repair", "start"]));
+    run_ok(cluster.kvctl_via(0, &["repair", "start"]));
     eventually("the remaining keys to be repaired", || {
         (hints(&cluster, 0).is_empty() && lag(&cluster)["more"] == false).then_some(())
     });

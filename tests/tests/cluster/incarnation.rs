@@ -2,11 +2,11 @@
 
 use std::path::Path;
 use tests::eventually;
-use tests::process::{Cluster, ok};
+use tests::process::{Cluster, run_ok};
 
 fn incarnation(cluster: &Cluster, node: &str) -> String {
     let via = usize::from(node == "n1"); // query a different node
-    let shown = ok(cluster.kvctl_via(via, &["nodes", "show", node, "-o", "json"]));
+    let shown = run_ok(cluster.kvctl_via(via, &["nodes", "show", node, "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
     shown["data"]["stats"]["incarnation"].as_str().unwrap_or_default().to_owned()
 }
@@ -34,7 +34,7 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 #[test]
-fn an_incarnation_goes_on_after_a_clean_stop_and_not_after_a_kill() {
+fn incarnation_survives_a_clean_stop_but_not_a_kill() {
     let mut cluster = Cluster::start(3);
     let first = eventually("n2's incarnation", || {
         Some(incarnation(&cluster, "n2")).filter(|shown| !shown.is_empty())
@@ -52,10 +52,10 @@ fn an_incarnation_goes_on_after_a_clean_stop_and_not_after_a_kill() {
 }
 
 #[test]
-fn a_directory_put_back_from_an_older_copy_erases_nothing() {
+fn restoring_an_older_data_directory_loses_no_writes() {
     let mut cluster = Cluster::start(3);
     let key = &["get", "k"];
-    ok(cluster.kvctl_via(1, &["put", "k", "first"]));
+    run_ok(cluster.kvctl_via(1, &["put", "k", "first"]));
     let backup = tempfile::tempdir().unwrap();
     restart(&mut cluster, 1, |data| copy_dir(data, backup.path()));
     let first = eventually("n2's incarnation", || {
@@ -63,9 +63,9 @@ fn a_directory_put_back_from_an_older_copy_erases_nothing() {
     });
     // n2 replaces the value, using the actor that its copy already has.
     let seen = cluster.dir().join("seen").display().to_string();
-    ok(cluster.kvctl_via(1, &["get", "k", "--context-out", &seen]));
-    ok(cluster.kvctl_via(1, &["put", "k", "second", "--context", &format!("@{seen}")]));
-    assert_eq!(ok(cluster.kvctl_via(0, key)), b"second");
+    run_ok(cluster.kvctl_via(1, &["get", "k", "--context-out", &seen]));
+    run_ok(cluster.kvctl_via(1, &["put", "k", "second", "--context", &format!("@{seen}")]));
+    assert_eq!(run_ok(cluster.kvctl_via(0, key)), b"second");
 
     // Both shutdowns were clean and the identity file matches the database, so n2 cannot detect the
     // rollback itself.
@@ -73,10 +73,10 @@ fn a_directory_put_back_from_an_older_copy_erases_nothing() {
         std::fs::remove_dir_all(data).unwrap();
         copy_dir(backup.path(), data);
     });
-    ok(cluster.kvctl_via(1, &["put", "k", "third", "--blind"])); // coordinated on the older copy
+    run_ok(cluster.kvctl_via(1, &["put", "k", "third", "--blind"])); // coordinated on the older copy
     eventually("both values on every node", || {
         (0..3)
-            .all(|via| cluster.copy(0, &format!("n{}", via + 1), b"k").copies.len() == 2)
+            .all(|via| cluster.read_copy(0, &format!("n{}", via + 1), b"k").copies.len() == 2)
             .then_some(())
     });
     eventually("n2 to start a new incarnation", || {
@@ -85,11 +85,14 @@ fn a_directory_put_back_from_an_older_copy_erases_nothing() {
     });
     // The first peer that n2 contacts detects the rollback. n2 then starts a new incarnation, so
     // the second peer may see only that one.
-    let says = |node: usize, what: &str| cluster.nodes[node].log().contains(what);
+    let has_logged = |node: usize, what: &str| cluster.nodes[node].log().contains(what);
     eventually("a peer to log n2's rollback", || {
-        [0, 2].into_iter().any(|peer| says(peer, "n2 is running on an older copy")).then_some(())
+        [0, 2]
+            .into_iter()
+            .any(|peer| has_logged(peer, "n2 is running on an older copy"))
+            .then_some(())
     });
     eventually("n2 to log its own rollback", || {
-        says(1, "this data directory is an older copy").then_some(())
+        has_logged(1, "this data directory is an older copy").then_some(())
     });
 }

@@ -6,15 +6,15 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use tests::eventually;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, Node, binary, ok, run, text};
-use tests::scenario::prepare;
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, Node, binary, run, run_ok, text};
+use tests::scenario::configure_fast_repair;
 use tests::topology::wait_until_settled;
 
 const KEYS: usize = 40;
 
 /// Disables anti-entropy, so that it cannot repair the writes that a node missed.
-fn no_repair(node: &mut Node) {
+fn disable_repair(node: &mut Node) {
     node.env.push(("KVD_REPAIR_EVERY", "off".into()));
 }
 
@@ -23,7 +23,7 @@ fn json(bytes: &[u8]) -> Value {
 }
 
 #[test]
-fn every_node_says_what_happened_and_one_that_is_down_why_it_does_not() {
+fn events_are_collected_from_every_node_with_an_error_for_a_down_node() {
     let mut cluster = Cluster::start(3);
     let events = |cluster: &Cluster, since_ms| -> Vec<NodeEvents> {
         let (client, ask) = (cluster.client(0), EventsRequest { since_ms, ..Default::default() });
@@ -45,9 +45,9 @@ fn every_node_says_what_happened_and_one_that_is_down_why_it_does_not() {
 }
 
 /// Asserts that a command exited with this code.
-fn exits(output: &Output, code: i32) {
-    let said = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(code), "{}", said());
+fn assert_exit_code(output: &Output, code: i32) {
+    let printed = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(code), "{}", printed());
 }
 
 fn key(i: usize) -> String {
@@ -57,7 +57,7 @@ fn key(i: usize) -> String {
 fn put_all(cluster: &Cluster, via: usize, keyspace: &str, value: &str) {
     let line = |i| format!("{{\"key\":\"{}\",\"value\":\"{value}\"}}\n", key(i));
     let lines: String = (0..KEYS).map(line).collect();
-    ok(cluster.kvctl_via(via, &["load", "-", "-k", keyspace]).stdin(lines.as_bytes()));
+    run_ok(cluster.kvctl_via(via, &["load", "-", "-k", keyspace]).stdin(lines.as_bytes()));
 }
 
 fn layout(cluster: &Cluster, via: usize) -> LayoutView {
@@ -67,7 +67,7 @@ fn layout(cluster: &Cluster, via: usize) -> LayoutView {
 }
 
 /// Returns the replica names of each partition.
-fn rows(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
+fn partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
     let table = layout.tables.iter().find(|table| table.n == n).unwrap();
     let name = |slot: &u32| layout.members[*slot as usize].name.as_str();
     table.slots.chunks(n as usize).map(|row| row.iter().map(name).collect()).collect()
@@ -88,7 +88,7 @@ fn shell(dir: &Path, command: &str) -> Output {
 }
 
 /// Extracts the commands that kvctl suggested, either on a `try` line or after a colon.
-fn told(output: &Output) -> Vec<String> {
+fn suggested_commands(output: &Output) -> Vec<String> {
     let command = |line: &str| {
         let tried = line.strip_prefix("  try    ").map(str::to_owned);
         tried.or_else(|| line.split_once(": kvctl ").map(|(_, rest)| format!("kvctl {rest}")))
@@ -97,7 +97,7 @@ fn told(output: &Output) -> Vec<String> {
 }
 
 #[test]
-fn what_is_said_to_be_typed_runs_as_it_stands() {
+fn suggested_commands_run_unchanged() {
     let cluster = Cluster::blank(1);
     let (dir, at) = (cluster.dir(), cluster.nodes[0].address.clone());
     // Fill in the placeholders for values that only the user can know.
@@ -111,17 +111,17 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
         let command = filled_in(command);
         let mut done = shell(dir, &command);
         if done.status.code() == Some(9) {
-            done = shell(dir, told(&done).last().unwrap());
+            done = shell(dir, suggested_commands(&done).last().unwrap());
         }
         assert!(done.status.success(), "$ {command}\n{}", text(&done.stderr));
         done
     };
     let refused = |command: &str, exit: i32, tries: usize| {
         let refused = shell(dir, &format!("kvctl --endpoint {at} {command}"));
-        exits(&refused, exit);
-        let told = told(&refused);
-        assert_eq!(told.len(), tries, "$ {command}\n{}", text(&refused.stderr));
-        told.iter().for_each(|command| drop(follow(command)));
+        assert_exit_code(&refused, exit);
+        let reported = suggested_commands(&refused);
+        assert_eq!(reported.len(), tries, "$ {command}\n{}", text(&refused.stderr));
+        reported.iter().for_each(|command| drop(follow(command)));
     };
     let done = |command: &str| follow(&format!("kvctl --endpoint {at} {command}"));
 
@@ -138,7 +138,11 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
         let siblings = || ["a", "b"].map(|value| done(&format!("put {key} {value} --blind")));
         siblings();
         refused(&format!("get {key}"), 4, 3);
-        assert_eq!(done(&format!("get {key}")).stdout, b"v", "the suggested command must resolve the conflict");
+        assert_eq!(
+            done(&format!("get {key}")).stdout,
+            b"v",
+            "the suggested command must resolve the conflict"
+        );
         siblings();
         refused(&format!("put {key} c"), 4, 2);
         siblings();
@@ -158,9 +162,9 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
     let changed = done("nodes set n1 --weight 3 --op-id heavier");
     assert_eq!(weight(&layout(&cluster, 0), "n1"), 3);
     let shown = done("plan create --undo heavier");
-    follow(told(&shown).last().unwrap());
-    let kept = follow(told(&changed).last().unwrap());
-    follow(told(&kept).last().unwrap());
+    follow(suggested_commands(&shown).last().unwrap());
+    let kept = follow(suggested_commands(&changed).last().unwrap());
+    follow(suggested_commands(&kept).last().unwrap());
     assert_eq!(weight(&layout(&cluster, 0), "n1"), 1);
     refused("ops cancel heavier", 8, 1);
 }
@@ -168,52 +172,59 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
 // === no-op plans and undo ===
 
 #[test]
-fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
-    let cluster = Cluster::start_with(4, prepare);
+fn balanced_cluster_plans_no_transfers_and_changes_can_be_undone() {
+    let cluster = Cluster::start_with(4, configure_fast_repair);
     put_all(&cluster, 0, "default", "v");
     let before = layout(&cluster, 0);
     let balanced = || {
-        let plan = json(&ok(cluster.kvctl(&["rebalance", "--dry-run", "-o", "json"])));
+        let plan = json(&run_ok(cluster.kvctl(&["rebalance", "--dry-run", "-o", "json"])));
         assert_eq!(plan["data"]["copies_moved"], "0", "{plan:#}");
         let done = run(cluster.kvctl(&["rebalance", "--yes"]));
-        exits(&done, 0);
+        assert_exit_code(&done, 0);
         assert!(text(&done.stdout).starts_with("nothing to change"), "{}", text(&done.stdout));
     };
     balanced();
     assert_eq!(layout(&cluster, 0).layout, before.layout, "no new layout must be created");
 
     let set = ["nodes", "set", "n1", "--weight", "3", "--op-id", "heavier", "--yes"];
-    exits(&run(cluster.kvctl(&[&set[..], &["--timeout", "60s"]].concat())), 0);
+    assert_exit_code(&run(cluster.kvctl(&[&set[..], &["--timeout", "60s"]].concat())), 0);
     wait_until_settled(&cluster, "n1 at weight 3", |layout| weight(layout, "n1") == 3);
     balanced();
 
     // The operation has finished, so these commands must not pause or throttle later ones.
     for steer in [&["ops", "pause", "heavier"][..], &["ops", "throttle", "heavier", "1KiB/s"]] {
         let steered = run(cluster.kvctl(steer));
-        exits(&steered, 0);
-        let said = text(&steered.stderr);
-        assert!(said.contains("has already finished; nothing was changed"), "{said}");
+        assert_exit_code(&steered, 0);
+        let printed = text(&steered.stderr);
+        assert!(printed.contains("has already finished; nothing was changed"), "{printed}");
     }
 
     let file = cluster.dir().join("undo.json").display().to_string();
     let undo = ["plan", "create", "--undo", "heavier", "--out", &file, "-o", "json"];
-    let undo = json(&ok(cluster.kvctl(&undo)));
+    let undo = json(&run_ok(cluster.kvctl(&undo)));
     assert_ne!(undo["data"]["copies_moved"], "0", "{undo:#}");
     assert_eq!(weight(&layout(&cluster, 0), "n1"), 3, "creating a plan must not change the layout");
     let apply = ["plan", "apply", &file, "--yes", "--timeout", "60s"];
-    exits(&run(cluster.kvctl_via(2, &apply)), 0);
-    let after = wait_until_settled(&cluster, "n1 at its original weight", |layout| weight(layout, "n1") == 1);
+    assert_exit_code(&run(cluster.kvctl_via(2, &apply)), 0);
+    let after = wait_until_settled(&cluster, "n1 at its original weight", |layout| {
+        weight(layout, "n1") == 1
+    });
     let copies = |layout: &LayoutView, node: &str| {
-        rows(layout, 3).iter().filter(|row| row.contains(&node)).count()
+        partition_replicas(layout, 3).iter().filter(|row| row.contains(&node)).count()
     };
     for node in ["n1", "n2", "n3", "n4"] {
         let (was, is) = (copies(&before, node), copies(&after, node));
         assert!(was.abs_diff(is) <= 2, "{node} had {was} copies and has {is}");
     }
     balanced();
-    exits(&run(cluster.kvctl(&["plan", "create", "--undo", "op-00000000"])), 3);
+    assert_exit_code(&run(cluster.kvctl(&["plan", "create", "--undo", "op-00000000"])), 3);
     for i in 0..KEYS {
-        assert_eq!(ok(cluster.kvctl_via(i % 4, &["get", &key(i), "--r", "3"])), b"v", "{}", key(i));
+        assert_eq!(
+            run_ok(cluster.kvctl_via(i % 4, &["get", &key(i), "--r", "3"])),
+            b"v",
+            "{}",
+            key(i)
+        );
     }
 }
 
@@ -222,47 +233,47 @@ fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
 /// Recomputes the reported safety of stopping each node and of each quorum from the replica table,
 /// and verifies it with real requests.
 #[test]
-fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
+fn safe_to_stop_and_quorum_predictions_match_actual_behavior() {
     let mut cluster = Cluster::start(5);
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     put_all(&cluster, 0, "strict", "v");
     let layout = layout(&cluster, 0);
-    let rows = rows(&layout, 3);
+    let rows = partition_replicas(&layout, 3);
     let may_stop = |cluster: &Cluster, node: &str| {
         let rule = format!("safe-to-stop:{node}");
         run(cluster.kvctl_via(0, &["check", "--require", &rule]))
     };
     for node in ["n1", "n2", "n3", "n4", "n5"] {
-        exits(&may_stop(&cluster, node), 0);
+        assert_exit_code(&may_stop(&cluster, node), 0);
     }
 
     // Check immediately, before the failure detector marks the node as down.
     cluster.nodes[4].kill();
-    exits(&run(cluster.kvctl_via(0, &["check"])), 11);
-    exits(&may_stop(&cluster, "n1"), 11);
+    assert_exit_code(&run(cluster.kvctl_via(0, &["check"])), 11);
+    assert_exit_code(&may_stop(&cluster, "n1"), 11);
     for target in ["up", "in-sync"] {
         let wait = ["nodes", "wait", "n5", "--for", target, "--timeout", "300ms"];
-        exits(&run(cluster.kvctl_via(0, &wait)), 7);
+        assert_exit_code(&run(cluster.kvctl_via(0, &wait)), 7);
     }
     cluster.wait_until_up(0, &["n1", "n2", "n3", "n4"]);
-    let status = json(&ok(cluster.kvctl_via(0, &["status", "-o", "json"])));
+    let status = json(&run_ok(cluster.kvctl_via(0, &["status", "-o", "json"])));
     for node in ["n1", "n2", "n3", "n4"] {
         let shared = rows.iter().filter(|row| row.contains(&"n5") && row.contains(&node)).count();
-        let told = status["data"]["nodes"].as_array().unwrap().iter();
-        let told = &told.clone().find(|it| it["name"] == node).unwrap()["safe_to_stop"];
+        let reported = status["data"]["nodes"].as_array().unwrap().iter();
+        let reported = &reported.clone().find(|it| it["name"] == node).unwrap()["safe_to_stop"];
         assert_eq!(
-            (&told["ok"], &told["blocked_partitions"]),
+            (&reported["ok"], &reported["blocked_partitions"]),
             (&(shared == 0).into(), &shared.into()),
-            "{node}: {told}"
+            "{node}: {reported}"
         );
-        exits(&may_stop(&cluster, node), if shared == 0 { 0 } else { 11 });
+        assert_exit_code(&may_stop(&cluster, node), if shared == 0 { 0 } else { 11 });
     }
 
     // Evaluate other values of W without applying them.
     let without_n5 = rows.iter().filter(|row| row.contains(&"n5")).count();
     let what_if = |cluster: &Cluster, w: &str| {
         let tried = ["quorum", "what-if", "-k", "strict", "--w", w, "-o", "json"];
-        json(&ok(cluster.kvctl_via(0, &tried)))["data"].clone()
+        json(&run_ok(cluster.kvctl_via(0, &tried)))["data"].clone()
     };
     let three = what_if(&cluster, "3");
     assert_eq!((&three["now"]["puts_fail"], &three["now"]["puts_survive"]), (&0.into(), &0.into()));
@@ -270,7 +281,8 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
     let one = what_if(&cluster, "1");
     assert_eq!((&one["then"]["puts_fail"], &one["then"]["puts_survive"]), (&0.into(), &1.into()));
     assert_eq!((&one["now"]["overlaps"], &one["then"]["overlaps"]), (&true.into(), &false.into()));
-    let shown = json(&ok(cluster.kvctl_via(0, &["quorum", "show", "-k", "strict", "-o", "json"])));
+    let shown =
+        json(&run_ok(cluster.kvctl_via(0, &["quorum", "show", "-k", "strict", "-o", "json"])));
     assert_eq!(
         (&shown["data"]["now"]["w"], &shown["data"]["now"]["puts_fail"]),
         (&2.into(), &0.into())
@@ -280,7 +292,7 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
     // 2 never fails.
     for i in 0..KEYS {
         let located =
-            json(&ok(cluster.kvctl_via(0, &["locate", &key(i), "-k", "strict", "-o", "json"])));
+            json(&run_ok(cluster.kvctl_via(0, &["locate", &key(i), "-k", "strict", "-o", "json"])));
         let partition = located["data"]["partition"].as_u64().unwrap() as usize;
         let put = |w: &str| {
             let put = ["put", "-k", "strict", &key(i), "v", "--blind", "--w", w];
@@ -297,24 +309,24 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let is_short = |row: &Vec<&str>| row.contains(&"n4") && row.contains(&"n5");
     let short = rows.iter().filter(|row| is_short(row)).count();
-    let listed = json(&ok(cluster.kvctl_via(0, &["keyspaces", "list", "-o", "json"])));
-    let told = |keyspace: &str| {
-        let told = listed["data"].as_array().unwrap().iter().find(|it| it["name"] == keyspace);
-        ["gets_fail", "puts_fail", "by_fallbacks"].map(|count| told.unwrap()[count].clone())
+    let listed = json(&run_ok(cluster.kvctl_via(0, &["keyspaces", "list", "-o", "json"])));
+    let reported = |keyspace: &str| {
+        let reported = listed["data"].as_array().unwrap().iter().find(|it| it["name"] == keyspace);
+        ["gets_fail", "puts_fail", "by_fallbacks"].map(|count| reported.unwrap()[count].clone())
     };
-    assert_eq!(told("default"), [0, 0, short].map(Value::from));
-    assert_eq!(told("strict"), [short, short, 0].map(Value::from));
+    assert_eq!(reported("default"), [0, 0, short].map(Value::from));
+    assert_eq!(reported("strict"), [short, short, 0].map(Value::from));
     put_all(&cluster, 0, "default", "w");
     let partition = |i: usize| Token::of(key(i).as_bytes()).partition(layout.partition_bits);
     let (short, others): (Vec<usize>, Vec<usize>) =
         (0..KEYS).partition(|i| is_short(&rows[partition(*i) as usize]));
     for i in &short {
-        ok(cluster.kvctl_via(0, &["exists", &key(*i)]));
+        run_ok(cluster.kvctl_via(0, &["exists", &key(*i)]));
     }
     for (i, fails) in [(short[0], true), (others[0], false)] {
         for args in [&["exists", &key(i)][..], &["put", &key(i), "w", "--blind"]] {
             let tried = run(cluster.kvctl_via(0, &[args, &["-k", "strict"]].concat()));
-            exits(&tried, if fails { 5 } else { 0 });
+            assert_exit_code(&tried, if fails { 5 } else { 0 });
         }
     }
 }
@@ -330,18 +342,18 @@ fn documented_restart() -> String {
 }
 
 /// A fake `ssh` that asks this test to restart the node, and fails if any node is already down.
-const SSH: &str = r#"#!/bin/bash
+const FAKE_SSH: &str = r#"#!/bin/bash
 for at in ${KVCTL_ENDPOINTS//,/ }; do (exec 3<>"/dev/tcp/${at/://}") || exit 1; done
 echo "$1" > asked && read -r _ < answered
 "#;
 
 #[test]
-fn every_node_is_restarted_as_documented_and_no_request_fails() {
+fn documented_rolling_restart_fails_no_request() {
     let mut cluster = Cluster::start(3);
     let dir = cluster.dir().to_owned();
-    let options = Options { per_second: Some(200), keys: 100, ..Options::default() };
+    let options = LoadOptions { per_second: Some(200), keys: 100, ..LoadOptions::default() };
     let load = Load::start(&cluster.nodes, options);
-    std::fs::write(dir.join("ssh"), SSH).unwrap();
+    std::fs::write(dir.join("ssh"), FAKE_SSH).unwrap();
     let prepare = ["-c", "chmod +x ssh && mkfifo asked answered"];
     assert!(Command::new("sh").current_dir(&dir).args(prepare).status().unwrap().success());
     let script = format!("({}\n); echo \"exit $?\" > asked", documented_restart());
@@ -378,9 +390,9 @@ fn every_node_is_restarted_as_documented_and_no_request_fails() {
         (ended.as_str(), &restarted[..]),
         ("exit 0", &["n1", "n2", "n3"].map(String::from)[..])
     );
-    let summary = Summary::of(&load.stop());
+    let summary = Summary::from_history(&load.stop());
     for kind in ["get", "put"] {
-        let counts = summary.of_kind(kind);
+        let counts = summary.stats_for(kind);
         assert!(counts.ok > 20, "too few successful operations\n{summary}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
@@ -389,12 +401,12 @@ fn every_node_is_restarted_as_documented_and_no_request_fails() {
 // === removing dead nodes ===
 
 /// Finds a key whose two replicas are these nodes.
-fn key_on(cluster: &Cluster, via: usize, keyspace: &str, nodes: [&str; 2]) -> String {
+fn find_key_on(cluster: &Cluster, via: usize, keyspace: &str, nodes: [&str; 2]) -> String {
     let layout = layout(cluster, via);
-    let rows = rows(&layout, 2);
+    let rows = partition_replicas(&layout, 2);
     let place = |key: &String| {
         let located = ["locate", key, "-k", keyspace, "-o", "json"];
-        let located = json(&ok(cluster.kvctl_via(via, &located)));
+        let located = json(&run_ok(cluster.kvctl_via(via, &located)));
         located["data"]["partition"].as_u64().unwrap() as usize
     };
     let mut keys = (0..).map(|i| format!("lone-{i}"));
@@ -402,38 +414,38 @@ fn key_on(cluster: &Cluster, via: usize, keyspace: &str, nodes: [&str; 2]) -> St
 }
 
 #[test]
-fn a_dead_node_that_takes_data_along_is_removed_only_by_force() {
-    let mut cluster = Cluster::start_with(4, prepare);
+fn removing_a_dead_node_with_data_loss_requires_force() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let create = ["keyspaces", "create", "thin", "--mode", "strict"];
-    ok(cluster.kvctl(&[&create[..], &["--n", "2", "--r", "2", "--w", "1"]].concat()));
+    run_ok(cluster.kvctl(&[&create[..], &["--n", "2", "--r", "2", "--w", "1"]].concat()));
     for keyspace in ["default", "thin"] {
         put_all(&cluster, 0, keyspace, "v");
     }
     for (i, on) in (0..KEYS).flat_map(|i| ["n1", "n2", "n3"].map(|on| (i, on))) {
         let located = ["locate", &key(i), "-k", "thin", "-o", "json"];
-        let located = json(&ok(cluster.kvctl(&located)));
-        let homes = located["data"]["preference"].as_array().unwrap().iter();
-        if homes.clone().any(|home| home["node"] == on && home["fallback"] == false) {
+        let located = json(&run_ok(cluster.kvctl(&located)));
+        let preference = located["data"]["preference"].as_array().unwrap().iter();
+        if preference.clone().any(|home| home["node"] == on && home["fallback"] == false) {
             eventually("the key to reach each replica", || {
-                cluster.copy_in("thin", 0, on, key(i).as_bytes()).present.then_some(())
+                cluster.read_copy_in("thin", 0, on, key(i).as_bytes()).present.then_some(())
             });
         }
     }
     // A write that only n4 acknowledged is lost with it.
     cluster.nodes[2].kill();
     cluster.wait_until_up(3, &["n1", "n2", "n4"]);
-    let lost = key_on(&cluster, 3, "thin", ["n3", "n4"]);
-    ok(cluster.kvctl_via(3, &["put", &lost, "v", "-k", "thin", "--blind"]));
+    let lost = find_key_on(&cluster, 3, "thin", ["n3", "n4"]);
+    run_ok(cluster.kvctl_via(3, &["put", &lost, "v", "-k", "thin", "--blind"]));
     cluster.nodes[3].kill();
-    drop(cluster.forget("n4"));
+    drop(cluster.take_node("n4"));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
 
     let before = layout(&cluster, 0);
-    let with_n4 = rows(&before, 2).iter().filter(|row| row.contains(&"n4")).count();
+    let with_n4 = partition_replicas(&before, 2).iter().filter(|row| row.contains(&"n4")).count();
     let remove = ["nodes", "remove", "n4", "--dead"];
     let dry = [&remove[..], &["--dry-run", "-o", "json"]].concat();
-    let dry = json(&ok(cluster.kvctl(&dry)));
+    let dry = json(&run_ok(cluster.kvctl(&dry)));
     let losses = dry["data"]["losses"].as_array().unwrap();
     assert_eq!(losses.len(), 1, "other nodes have all data of the default keyspace: {losses:#?}");
     assert_eq!(
@@ -444,50 +456,63 @@ fn a_dead_node_that_takes_data_along_is_removed_only_by_force() {
     let remove = [&remove[..], &["--yes", "--timeout", "60s"]].concat();
     for force in [&[][..], &["--force=disk"]] {
         let refused = run(cluster.kvctl(&[&remove[..], force].concat()));
-        exits(&refused, 8);
-        let said = text(&refused.stderr);
-        assert!(said.contains("--force=data-loss") && said.contains("thin"), "{said}");
-        assert_eq!(layout(&cluster, 0).layout, before.layout, "a rejected removal must not change the layout");
+        assert_exit_code(&refused, 8);
+        let printed = text(&refused.stderr);
+        assert!(printed.contains("--force=data-loss") && printed.contains("thin"), "{printed}");
+        assert_eq!(
+            layout(&cluster, 0).layout,
+            before.layout,
+            "a rejected removal must not change the layout"
+        );
     }
-    exits(&run(cluster.kvctl(&[&remove[..], &["--force=data-loss"]].concat())), 0);
+    assert_exit_code(&run(cluster.kvctl(&[&remove[..], &["--force=data-loss"]].concat())), 0);
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
     let gone = run(cluster.kvctl(&["get", &lost, "-k", "thin"]));
-    assert_eq!(gone.status.code(), Some(3), "the key must be lost, as the plan predicted: {}", text(&gone.stderr));
+    assert_eq!(
+        gone.status.code(),
+        Some(3),
+        "the key must be lost, as the plan predicted: {}",
+        text(&gone.stderr)
+    );
     for i in 0..KEYS {
         for (keyspace, r) in [("default", "3"), ("thin", "2")] {
             let get = ["get", &key(i), "-k", keyspace, "--r", r];
-            assert_eq!(ok(cluster.kvctl_via(i % 3, &get)), b"v", "{keyspace}/{}", key(i));
+            assert_eq!(run_ok(cluster.kvctl_via(i % 3, &get)), b"v", "{keyspace}/{}", key(i));
         }
     }
 }
 
 #[test]
-fn a_removal_ends_although_nobody_is_left_of_some_copies() {
-    let mut cluster = Cluster::start_with(4, prepare);
+fn removal_completes_when_some_partitions_have_no_live_replica() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let one = ["--mode", "strict", "--n", "1", "--r", "1", "--w", "1"];
-    ok(cluster.kvctl(&[&["keyspaces", "create", "single"], &one[..]].concat()));
+    run_ok(cluster.kvctl(&[&["keyspaces", "create", "single"], &one[..]].concat()));
     put_all(&cluster, 0, "single", "v");
     cluster.nodes[3].kill();
-    drop(cluster.forget("n4"));
+    drop(cluster.take_node("n4"));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let remove = ["nodes", "remove", "n4", "--dead", "--yes"];
-    exits(&run(cluster.kvctl(&remove)), 8);
-    exits(&run(cluster.kvctl(&[&remove[..], &["--force=data-loss"]].concat())), 0);
+    assert_exit_code(&run(cluster.kvctl(&remove)), 8);
+    assert_exit_code(&run(cluster.kvctl(&[&remove[..], &["--force=data-loss"]].concat())), 0);
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
     let found = (0..KEYS).filter(|i| {
         let got = run(cluster.kvctl(&["get", &key(*i), "-k", "single"]));
-        assert!(matches!(got.status.code(), Some(0 | 3)), "the key must be either found or absent: {}", text(&got.stderr));
+        assert!(
+            matches!(got.status.code(), Some(0 | 3)),
+            "the key must be either found or absent: {}",
+            text(&got.stderr)
+        );
         got.status.success()
     });
     let found = found.count();
     assert!(found > KEYS / 2 && found < KEYS, "{found} of {KEYS} keys survived");
-    ok(cluster.kvctl(&["put", &key(0), "new", "-k", "single", "--blind"]));
+    run_ok(cluster.kvctl(&["put", &key(0), "new", "-k", "single", "--blind"]));
 }
 
 // === removing a node while another is down ===
 
 /// Returns the number of hints that `node` stores for `target`.
-fn kept(cluster: &Cluster, node: &str, target: &str) -> Option<u64> {
+fn pending_hints(cluster: &Cluster, node: &str, target: &str) -> Option<u64> {
     let listed = run(cluster.kvctl_via(1, &["hints", "list", "--node", node, "-o", "json"]));
     let listed: Value = serde_json::from_slice(&listed.stdout).ok()?;
     let hints = listed["data"].as_array()?.iter().filter(|hint| hint["target"] == target);
@@ -495,14 +520,14 @@ fn kept(cluster: &Cluster, node: &str, target: &str) -> Option<u64> {
 }
 
 #[test]
-fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
+fn leaving_node_transfers_its_hints_for_a_down_node() {
     // The stopped node is a replica of every partition before and after the change, so no transfer
     // waits for it.
-    let mut cluster = Cluster::blank_with(5, no_repair);
+    let mut cluster = Cluster::blank_with(5, disable_repair);
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
     let init = ["cluster", "init", "--name", "test", "--yes", "--weight", "8,1,1,1,1"];
-    ok(cluster.kvctl(&init).args_of(&members));
+    run_ok(cluster.kvctl(&init).with_args(&members));
     put_all(&cluster, 0, "default", "old");
     cluster.nodes[0].kill();
     for via in 1..5 {
@@ -510,18 +535,18 @@ fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
     }
     put_all(&cluster, 4, "default", "new");
     let before = layout(&cluster, 4);
-    assert!(rows(&before, 3).iter().all(|row| row.contains(&"n1")));
+    assert!(partition_replicas(&before, 3).iter().all(|row| row.contains(&"n1")));
     let by_n5 = eventually("n5 to store hints for n1", || {
-        let all = ["n2", "n3", "n4", "n5"].map(|node| kept(&cluster, node, "n1"));
-        let all_told: u64 = all.iter().copied().sum::<Option<u64>>()?;
-        all[3].filter(|keys| *keys > 0 && all_told == KEYS as u64)
+        let all = ["n2", "n3", "n4", "n5"].map(|node| pending_hints(&cluster, node, "n1"));
+        let total_hints: u64 = all.iter().copied().sum::<Option<u64>>()?;
+        all[3].filter(|keys| *keys > 0 && total_hints == KEYS as u64)
     });
     let leave = ["nodes", "remove", "n5", "--op-id", "leave", "--yes", "--no-wait"];
-    exits(&run(cluster.kvctl_via(1, &leave)), 0);
+    assert_exit_code(&run(cluster.kvctl_via(1, &leave)), 0);
     // n5 is no longer a member and is not listed, so the other nodes' hint counts must grow by its
     // share.
     eventually("the other nodes to store all hints for n1", || {
-        let others = ["n2", "n3", "n4"].map(|node| kept(&cluster, node, "n1"));
+        let others = ["n2", "n3", "n4"].map(|node| pending_hints(&cluster, node, "n1"));
         let now: u64 = others.into_iter().sum::<Option<u64>>()?;
         (now == KEYS as u64).then_some(())
     });
@@ -529,19 +554,19 @@ fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
 
     cluster.nodes[0].start();
     let wait = ["ops", "wait", "leave", "--timeout", "100s"];
-    exits(&run(cluster.kvctl_via(1, &wait)), 0);
-    let mut left = cluster.forget("n5");
-    assert_eq!(left.wait_for_end().code(), Some(0), "{}", left.log());
+    assert_exit_code(&run(cluster.kvctl_via(1, &wait)), 0);
+    let mut left = cluster.take_node("n5");
+    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     let after = wait_until_settled(&cluster, "four nodes", |layout| layout.members.len() == 4);
-    let (before, after) = (rows(&before, 3), rows(&after, 3));
+    let (before, after) = (partition_replicas(&before, 3), partition_replicas(&after, 3));
     let mut unmoved = 0;
     for i in 0..KEYS {
-        let located = json(&ok(cluster.kvctl(&["locate", &key(i), "-o", "json"])));
+        let located = json(&run_ok(cluster.kvctl(&["locate", &key(i), "-o", "json"])));
         let partition = located["data"]["partition"].as_u64().unwrap() as usize;
         // In a partition that did not move, only a hint can deliver the value.
         unmoved += u32::from(before[partition] == after[partition]);
         eventually(&format!("n1 to have the newest {}", key(i)), || {
-            let copy = cluster.copy(0, "n1", key(i).as_bytes());
+            let copy = cluster.read_copy(0, "n1", key(i).as_bytes());
             let newest = copy.copies.len() == 1 && copy.copies[0].value[..] == b"new"[..];
             newest.then_some(())
         });

@@ -3,12 +3,12 @@
 use proto::client::Client;
 use proto::token::Token;
 use proto::v1::{LayoutView, PutRequest};
-use tests::process::{Cluster, ok};
-use tests::topology::{change, layout, op, throttle, tune, wait_until_done};
+use tests::process::{Cluster, run_ok};
+use tests::topology::{apply_changes, layout, op_status, set_quorum, throttle, wait_until_done};
 use tests::{eventually, random_bytes};
 
 /// The number of value bytes after which a transfer page ends.
-const PAGE: u64 = 2 * 1024 * 1024;
+const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The number of keys. They are all in one partition and fill six pages.
 const KEYS: usize = 60;
@@ -16,10 +16,10 @@ const VALUE_BYTES: usize = 200_000;
 
 /// The transfer rate in bytes per second, at which a full page takes over 4 s. Progress is
 /// persisted every 2 s, so all pages but the newest are recorded.
-const SLOWLY: u64 = PAGE / 4;
+const SLOW_TRANSFER_RATE: u64 = PAGE_BYTES / 4;
 
 /// Returns keys that all belong to one partition.
-fn keys_of(partition: u32, bits: u32) -> Vec<String> {
+fn keys_in_partition(partition: u32, bits: u32) -> Vec<String> {
     let all = (0..).map(|i| format!("key-{i}"));
     let there = all.filter(|key| Token::of(key.as_bytes()).partition(bits) == partition);
     there.take(KEYS).collect()
@@ -34,8 +34,8 @@ fn owner(layout: &LayoutView, partition: u32) -> usize {
 
 /// Returns the bytes of this partition that its new replica has fetched, or `None` if it is not
 /// being transferred.
-fn fetched(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Option<u64> {
-    let op = op(cluster, client, id)?;
+fn fetched_bytes(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Option<u64> {
+    let op = op_status(cluster, client, id)?;
     let mut moving = op.pairs.iter().flat_map(|pair| &pair.moving);
     moving
         .find(|it| (it.keyspace.as_str(), it.partition) == ("big", partition))
@@ -43,17 +43,17 @@ fn fetched(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Opti
 }
 
 #[test]
-fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
+fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
     // Anti-entropy is off, so only the transfer can copy data.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(2, |node| node.env = off());
-    ok(cluster.kvctl(&["keyspaces", "create", "big", "--n", "1", "--r", "1", "--w", "1"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "big", "--n", "1", "--r", "1", "--w", "1"]));
     let client = cluster.client(0);
     let before = layout(&cluster, &client).unwrap();
     let (partition, bits) = (77, before.partition_bits);
     let source = owner(&before, partition);
     let receiver = 1 - source;
-    let keys = keys_of(partition, bits);
+    let keys = keys_in_partition(partition, bits);
     for key in &keys {
         let put = PutRequest {
             keyspace: "big".into(),
@@ -64,18 +64,18 @@ fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
         };
         cluster.block_on(async { client.kv().put(put).await }).unwrap();
     }
-    throttle(&cluster, &client, SLOWLY);
-    let op = change(&cluster, &client, vec![tune("big", 2, 1, 2)]);
+    throttle(&cluster, &client, SLOW_TRANSFER_RATE);
+    let op = apply_changes(&cluster, &client, vec![set_quorum("big", 2, 1, 2)]);
     let come = |cluster: &Cluster, pages: u64| {
         let client = cluster.client(receiver);
         eventually(&format!("{pages} pages"), || {
-            let bytes = fetched(cluster, &client, &op.id, partition)?;
-            (bytes >= pages * PAGE).then_some(bytes)
+            let bytes = fetched_bytes(cluster, &client, &op.id, partition)?;
+            (bytes >= pages * PAGE_BYTES).then_some(bytes)
         })
     };
     let now = |cluster: &Cluster| {
         let client = cluster.client(receiver);
-        eventually("the transfer to resume", || fetched(cluster, &client, &op.id, partition))
+        eventually("the transfer to resume", || fetched_bytes(cluster, &client, &op.id, partition))
     };
 
     // Kill the receiver. After its restart it reports at least two pages, before it could have
@@ -85,7 +85,7 @@ fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
     cluster.nodes[receiver].start();
     let after = now(&cluster);
     eprintln!("the receiver was killed at {before} bytes and resumed at {after}");
-    assert!(after >= 2 * PAGE, "only {after} of {before} bytes of progress were persisted");
+    assert!(after >= 2 * PAGE_BYTES, "only {after} of {before} bytes of progress were persisted");
 
     // Kill the source. The receiver keeps its progress.
     let before = come(&cluster, 4);
@@ -100,16 +100,18 @@ fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
     let (mut last, all) = (after, (KEYS * VALUE_BYTES) as u64);
     throttle(&cluster, &client, 0);
     eventually("the transfer to complete", || {
-        let Some(bytes) = fetched(&cluster, &client, &op.id, partition) else { return Some(()) };
+        let Some(bytes) = fetched_bytes(&cluster, &client, &op.id, partition) else {
+            return Some(());
+        };
         assert!(bytes >= last, "the transfer restarted: {bytes} after {last}");
-        assert!(bytes < all + PAGE / 2, "a page was transferred twice: {bytes} of {all}");
+        assert!(bytes < all + PAGE_BYTES / 2, "a page was transferred twice: {bytes} of {all}");
         last = bytes;
         None
     });
     wait_until_done(&cluster, &client, &op.id);
     for key in &keys {
         let [one, other] =
-            ["n1", "n2"].map(|on| cluster.copy_in("big", receiver, on, key.as_bytes()));
+            ["n1", "n2"].map(|on| cluster.read_copy_in("big", receiver, on, key.as_bytes()));
         assert!(one.present && one.digest == other.digest, "{key}");
     }
 }

@@ -2,21 +2,21 @@
 
 use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
-use tests::load::Options;
+use tests::load::LoadOptions;
 use tests::net;
 use tests::process::{Cluster, free_address, run};
-use tests::scenario::{Ended, Scenario, prepare};
+use tests::scenario::{Scenario, ScenarioReport, configure_fast_repair};
 use tests::topology::{
-    add, cancel, change, op, plan, remove, replace, reweight, steer, throttle, try_apply, tune,
-    wait_until_done, wait_until_percent,
+    add, apply_changes, cancel, control_transfers, op_status, plan, remove, replace, reweight,
+    set_quorum, throttle, try_apply, wait_until_done, wait_until_percent,
 };
 use tests::{eventually, size};
 
 /// Asserts that every request succeeded, possibly after a retry.
-fn all_answered(ended: &Ended) {
-    for summary in [&ended.sloppy, &ended.strict] {
+fn assert_no_failed_requests(report: &ScenarioReport) {
+    for summary in [&report.sloppy, &report.strict] {
         for kind in ["get", "put", "delete"] {
-            let counts = summary.of_kind(kind);
+            let counts = summary.stats_for(kind);
             assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
@@ -24,127 +24,128 @@ fn all_answered(ended: &Ended) {
 }
 
 #[test(long)]
-fn three_become_five_in_one_plan() {
+fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
     let mut scenario = Scenario::start(3);
-    let (a, b) = (scenario.cluster.more(), scenario.cluster.more());
+    let (a, b) = (scenario.cluster.start_spare_node(), scenario.cluster.start_spare_node());
     let client = scenario.cluster.client(0);
     let changes = [a, b].map(|at| add(&scenario.cluster.nodes[at], "", 0));
-    let op = change(&scenario.cluster, &client, changes.to_vec());
+    let op = apply_changes(&scenario.cluster, &client, changes.to_vec());
     let op = wait_until_done(&scenario.cluster, &client, &op.id);
     assert_eq!(op.copies_total, 0, "a finished operation reports no progress: {op:#?}");
-    scenario.pass(200);
-    all_answered(&scenario.end());
+    scenario.run_operations(200);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn five_become_three_and_who_leaves_exits() {
+fn cluster_shrinks_from_five_to_three_and_removed_nodes_exit() {
     let mut scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
     // Clients keep trying both nodes and then retry on the next one. The two must not be adjacent,
     // because a single retry has to succeed.
     let changes = vec![remove("n3", false), remove("n5", false)];
-    let op = change(&scenario.cluster, &client, changes);
+    let op = apply_changes(&scenario.cluster, &client, changes);
     wait_until_done(&scenario.cluster, &client, &op.id);
     for name in ["n3", "n5"] {
-        let mut left = scenario.cluster.forget(name);
-        assert_eq!(left.wait_for_end().code(), Some(0), "{}", left.log());
+        let mut left = scenario.cluster.take_node(name);
+        assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     }
-    scenario.pass(200);
-    all_answered(&scenario.end());
+    scenario.run_operations(200);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn a_dead_node_is_replaced() {
+fn dead_node_can_be_replaced_under_load() {
     let mut scenario = Scenario::start(3);
     let victim = scenario.cluster.nodes[2].name.clone();
     scenario.cluster.nodes[2].kill();
     scenario.cluster.wait_until_up(0, &["n1", "n2"]);
-    let new = scenario.cluster.more();
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let change_it = replace(&victim, &scenario.cluster.nodes[new], true);
-    let op = change(&scenario.cluster, &client, vec![change_it]);
+    let node_change = replace(&victim, &scenario.cluster.nodes[new], true);
+    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     wait_until_done(&scenario.cluster, &client, &op.id);
     // If the replaced node restarts with its old directory, it learns that it was removed and
     // exits.
-    let mut returned = scenario.cluster.forget("n3");
+    let mut returned = scenario.cluster.take_node("n3");
     returned.start();
-    assert_eq!(returned.wait_for_end().code(), Some(0), "{}", returned.log());
+    assert_eq!(returned.wait_for_exit().code(), Some(0), "{}", returned.log());
     assert!(returned.log().contains("was removed from cluster"), "{}", returned.log());
-    scenario.pass(200);
-    all_answered(&scenario.end());
+    scenario.run_operations(200);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// The replaced node is drained. Clients keep trying it, and their retry succeeds on the next node.
 #[test(long)]
-fn a_node_that_is_up_is_replaced_and_exits() {
+fn live_node_is_replaced_and_exits() {
     let mut scenario = Scenario::start(4);
-    let new = scenario.cluster.more();
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let change_it = replace("n3", &scenario.cluster.nodes[new], false);
-    let op = change(&scenario.cluster, &client, vec![change_it]);
+    let node_change = replace("n3", &scenario.cluster.nodes[new], false);
+    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    let mut left = scenario.cluster.forget("n3");
-    assert_eq!(left.wait_for_end().code(), Some(0), "{}", left.log());
-    scenario.pass(200);
-    all_answered(&scenario.end());
+    let mut left = scenario.cluster.take_node("n3");
+    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
+    scenario.run_operations(200);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn a_node_gets_another_weight() {
+fn node_weight_is_changed_under_load() {
     let scenario = Scenario::start(4);
     let client = scenario.cluster.client(0);
-    let op = change(&scenario.cluster, &client, vec![reweight("n2", 4)]);
+    let op = apply_changes(&scenario.cluster, &client, vec![reweight("n2", 4)]);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    scenario.pass(200);
-    all_answered(&scenario.end());
+    scenario.run_operations(200);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn quorums_are_tuned_under_load() {
-    tuned_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
+fn quorums_can_be_changed_under_load() {
+    change_quorums_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
 }
 
 /// A put that waits for all replicas reaches them at different times. Until it is acknowledged, a
 /// get from one replica may miss a value that a get from another returned.
 #[test(long)]
-fn gets_go_down_to_one_replica_and_back_under_load() {
-    let scenario = Scenario::start_with(3, |options| Options { reads_few: true, ..options });
-    tuned_under_load(scenario, &[(1, 3), (2, 2)]);
+fn read_quorum_is_lowered_to_one_and_restored_under_load() {
+    let scenario =
+        Scenario::start_with(3, |options| LoadOptions { has_minority_reads: true, ..options });
+    change_quorums_under_load(scenario, &[(1, 3), (2, 2)]);
 }
 
-fn tuned_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
+fn change_quorums_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
     let client = scenario.cluster.client(0);
     for &(r, w) in quorums {
-        let op = change(&scenario.cluster, &client, vec![tune("strict", 3, r, w)]);
-        scenario.pass(50);
+        let op = apply_changes(&scenario.cluster, &client, vec![set_quorum("strict", 3, r, w)]);
+        scenario.run_operations(50);
         wait_until_done(&scenario.cluster, &client, &op.id);
-        scenario.pass(100);
+        scenario.run_operations(100);
     }
-    all_answered(&scenario.end());
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn n_goes_from_three_to_five_and_back() {
+fn replication_factor_is_raised_and_lowered_under_load() {
     let scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
     for (n, r, w) in [(5, 3, 3), (3, 2, 2)] {
-        let op = change(&scenario.cluster, &client, vec![tune("strict", n, r, w)]);
-        scenario.pass(50);
+        let op = apply_changes(&scenario.cluster, &client, vec![set_quorum("strict", n, r, w)]);
+        scenario.run_operations(50);
         wait_until_done(&scenario.cluster, &client, &op.id);
-        scenario.pass(100);
+        scenario.run_operations(100);
     }
-    all_answered(&scenario.end());
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes a
 /// while.
-fn slow(nodes: usize) -> Scenario {
-    let scenario = Scenario::start_with(nodes, |options| Options {
+fn start_throttled_scenario(nodes: usize) -> Scenario {
+    let scenario = Scenario::start_with(nodes, |options| LoadOptions {
         keys: size(160, 400),
         value_bytes: 2000,
         ..options
     });
-    scenario.fill(size(600, 1500));
+    scenario.run_operations_fast(size(600, 1500));
     let client = scenario.cluster.client(0);
     throttle(&scenario.cluster, &client, slow_rate());
     scenario
@@ -157,7 +158,7 @@ fn slow_rate() -> u64 {
 }
 
 /// Kills and restarts a node at 0%, 25%, 50%, 75% and 100% of an operation's progress.
-fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
+fn kill_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
     let at = scenario.cluster.nodes.iter().position(|node| node.name == victim).unwrap();
     // Poll through a node that stays up.
     let via = usize::from(at == 0);
@@ -165,7 +166,7 @@ fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
         let client = scenario.cluster.client(via);
         wait_until_percent(&scenario.cluster, &client, op, percent);
         scenario.cluster.nodes[at].kill();
-        scenario.pass(50);
+        scenario.run_operations(50);
         // A node that has already left learns so at startup and exits.
         if !scenario.cluster.nodes[at].try_start() {
             break;
@@ -174,92 +175,92 @@ fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
 }
 
 #[test(long)]
-fn a_joiner_is_killed_at_every_stage() {
-    let mut scenario = slow(3);
-    let new = scenario.cluster.more();
+fn join_survives_killing_the_new_node_at_every_stage() {
+    let mut scenario = start_throttled_scenario(3);
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let op = change(&scenario.cluster, &client, vec![change_it]);
-    killed_at_every_stage(&mut scenario, "n4", &op.id);
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
+    kill_at_every_stage(&mut scenario, "n4", &op.id);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    scenario.pass(100);
-    all_answered(&scenario.end());
+    scenario.run_operations(100);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// A joining node that was down during rebalancing has many transfers whose planned sources are
 /// outdated. They must not block the transfers that can proceed.
 #[test(long)]
-fn a_joiner_is_away_while_the_others_go_on() {
-    let mut scenario = slow(3);
-    let new = scenario.cluster.more();
+fn join_completes_after_the_new_node_was_down() {
+    let mut scenario = start_throttled_scenario(3);
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let op = change(&scenario.cluster, &client, vec![change_it]);
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     scenario.cluster.nodes[new].kill();
-    scenario.pass(size(600, 1500));
+    scenario.run_operations(size(600, 1500));
     scenario.cluster.nodes[new].start();
     wait_until_percent(&scenario.cluster, &client, &op.id, 25);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    all_answered(&scenario.end());
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn an_old_owner_is_killed_at_every_stage() {
-    let mut scenario = slow(3);
-    let new = scenario.cluster.more();
+fn join_survives_killing_a_source_replica_at_every_stage() {
+    let mut scenario = start_throttled_scenario(3);
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(1);
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let op = change(&scenario.cluster, &client, vec![change_it]);
-    killed_at_every_stage(&mut scenario, "n1", &op.id);
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
+    kill_at_every_stage(&mut scenario, "n1", &op.id);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    scenario.pass(100);
-    all_answered(&scenario.end());
+    scenario.run_operations(100);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn a_leaver_is_killed_at_every_stage() {
-    let mut scenario = slow(4);
+fn removal_survives_killing_the_leaving_node_at_every_stage() {
+    let mut scenario = start_throttled_scenario(4);
     let client = scenario.cluster.client(0);
-    let op = change(&scenario.cluster, &client, vec![remove("n4", false)]);
-    killed_at_every_stage(&mut scenario, "n4", &op.id);
+    let op = apply_changes(&scenario.cluster, &client, vec![remove("n4", false)]);
+    kill_at_every_stage(&mut scenario, "n4", &op.id);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    let mut left = scenario.cluster.forget("n4");
-    assert_eq!(left.wait_for_end().code(), Some(0), "{}", left.log());
-    scenario.pass(100);
-    all_answered(&scenario.end());
+    let mut left = scenario.cluster.take_node("n4");
+    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
+    scenario.run_operations(100);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn what_is_paused_stands_still_and_what_is_cancelled_goes_back() {
-    let mut scenario = slow(3);
-    let new = scenario.cluster.more();
+fn operation_can_be_paused_and_cancelled() {
+    let mut scenario = start_throttled_scenario(3);
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
     throttle(&scenario.cluster, &client, slow_rate() / 8);
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let added = change(&scenario.cluster, &client, vec![change_it]);
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
     wait_until_percent(&scenario.cluster, &client, &added.id, 1);
-    steer(&scenario.cluster, &client, OpsAction::Pause);
-    let paused = op(&scenario.cluster, &client, &added.id).unwrap();
+    control_transfers(&scenario.cluster, &client, OpsAction::Pause);
+    let paused = op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(paused.state(), OpState::Paused);
-    scenario.pass(200);
-    let later = op(&scenario.cluster, &client, &added.id).unwrap();
+    scenario.run_operations(200);
+    let later = op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert!(later.copies_done < later.copies_total, "{later:#?}");
-    steer(&scenario.cluster, &client, OpsAction::Resume);
-    let back = change(&scenario.cluster, &client, vec![cancel(&added)]);
+    control_transfers(&scenario.cluster, &client, OpsAction::Resume);
+    let back = apply_changes(&scenario.cluster, &client, vec![cancel(&added)]);
     throttle(&scenario.cluster, &client, 0);
     wait_until_done(&scenario.cluster, &client, &back.id);
-    let cancelled = op(&scenario.cluster, &client, &added.id).unwrap();
+    let cancelled = op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(cancelled.state(), OpState::Cancelled);
-    let mut gone = scenario.cluster.forget("n4");
-    assert_eq!(gone.wait_for_end().code(), Some(0), "{}", gone.log());
-    scenario.pass(100);
-    all_answered(&scenario.end());
+    let mut gone = scenario.cluster.take_node("n4");
+    assert_eq!(gone.wait_for_exit().code(), Some(0), "{}", gone.log());
+    scenario.run_operations(100);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// Without any operator action, the node connects to its peers at their old addresses, and they
 /// learn its new one.
 #[test(long)]
-fn a_node_started_elsewhere_is_where_it_says() {
+fn node_restarted_at_a_new_address_announces_it() {
     let mut cluster = Cluster::start(3);
     let address = |cluster: &Cluster, via: usize| {
         let client = cluster.client(via);
@@ -288,38 +289,41 @@ fn a_node_started_elsewhere_is_where_it_says() {
 }
 
 #[test(long, needs(NETWORK))]
-fn the_network_is_cut_while_copies_move() {
-    net::within(|net| {
-        let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);
+fn rebalancing_survives_a_network_partition() {
+    net::with_private_network(|net| {
+        let scenario =
+            Scenario::from_cluster(net.cluster_with(5, configure_fast_repair), |options| options);
         let client = scenario.cluster.client(0);
-        let op = change(&scenario.cluster, &client, vec![reweight("n2", 4), reweight("n5", 3)]);
+        let op =
+            apply_changes(&scenario.cluster, &client, vec![reweight("n2", 4), reweight("n5", 3)]);
         net.split(&[0, 1, 2], &[3, 4]);
-        scenario.pass(600);
+        scenario.run_operations(600);
         net.heal();
         wait_until_done(&scenario.cluster, &client, &op.id);
-        scenario.pass(200);
-        scenario.end();
+        scenario.run_operations(200);
+        scenario.finish();
     });
 }
 
 #[test(long, needs(NETWORK))]
-fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
-    net::within(|net| {
-        let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);
+fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
+    net::with_private_network(|net| {
+        let scenario =
+            Scenario::from_cluster(net.cluster_with(5, configure_fast_repair), |options| options);
         let cluster = &scenario.cluster;
         let (here, there) = (cluster.client(0), cluster.client(4));
         net.split(&[0, 1, 2], &[3, 4]);
         cluster.wait_until_up(4, &["n4", "n5"]);
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         let ours = plan(cluster, &here, vec![reweight("n1", 3)]);
-        let theirs = plan(cluster, &there, vec![reweight("n5", 2), tune("strict", 3, 3, 1)]);
+        let theirs = plan(cluster, &there, vec![reweight("n5", 2), set_quorum("strict", 3, 3, 1)]);
         try_apply(cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply(cluster, &there, &theirs, &[]).unwrap_err();
         assert!(refused.message().contains("only 2 of 5 nodes are reachable"), "{refused}");
         try_apply(cluster, &there, &theirs, &["minority"]).unwrap();
-        scenario.pass(200);
+        scenario.run_operations(200);
         net.heal();
-        one_layout_with(&scenario, &here, &there, |layout| {
+        wait_for_agreed_layout(&scenario, &here, &there, |layout| {
             let weight = |name: &str| {
                 let member = layout.members.iter().find(|member| member.name == name);
                 member.unwrap().weight
@@ -327,12 +331,12 @@ fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
             let strict = layout.keyspaces.iter().find(|keyspace| keyspace.name == "strict");
             (weight("n1"), weight("n5"), strict.unwrap().r) == (3, 2, 3)
         });
-        scenario.end();
+        scenario.finish();
     });
 }
 
 #[test(long)]
-fn of_two_plans_applied_at_once_none_is_silently_gone() {
+fn concurrently_applied_plans_are_never_silently_dropped() {
     let scenario = Scenario::start(4);
     let cluster = &scenario.cluster;
     let (one, other) = (cluster.client(0), cluster.client(3));
@@ -353,7 +357,7 @@ fn of_two_plans_applied_at_once_none_is_silently_gone() {
             .await
         });
         assert!(first.is_ok() || second.is_ok());
-        one_layout_with(&scenario, &one, &other, |layout| {
+        wait_for_agreed_layout(&scenario, &one, &other, |layout| {
             let weight = |name: &str| {
                 let member = layout.members.iter().find(|member| member.name == name);
                 member.unwrap().weight
@@ -362,15 +366,15 @@ fn of_two_plans_applied_at_once_none_is_silently_gone() {
             (weight("n1") == round) == first.is_ok() && (weight("n4") == round) == second.is_ok()
         });
     }
-    scenario.end();
+    scenario.finish();
 }
 
 /// Waits until two nodes have the same settled layout and it satisfies `predicate`.
-fn one_layout_with(
+fn wait_for_agreed_layout(
     scenario: &Scenario,
     one: &Client,
     other: &Client,
-    is_so: impl Fn(&LayoutView) -> bool,
+    predicate: impl Fn(&LayoutView) -> bool,
 ) {
     let layout = |client: &Client| {
         let ask = GetLayoutRequest {};
@@ -384,7 +388,7 @@ fn one_layout_with(
             let view = scenario.cluster.block_on(async { client.admin().get_cluster(ask).await });
             view.is_ok_and(|view| view.into_inner().ops.is_empty())
         };
-        let same = ours.layout == theirs.layout && is_so(&ours);
+        let same = ours.layout == theirs.layout && predicate(&ours);
         (same && none_open(one) && none_open(other)).then_some(())
     });
 }

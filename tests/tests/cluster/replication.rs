@@ -10,9 +10,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, Node, begin, free_address, ok, run, text};
-use tests::topology::exits;
-use tests::{PATIENCE, eventually, one_of_three, random_bytes};
+use tests::process::{Cluster, Node, free_address, run, run_ok, spawn_kvctl, text};
+use tests::topology::assert_exit_code;
+use tests::{WAIT_TIMEOUT, eventually, random_bytes, try_three_times};
 use tonic::{Code, Status};
 
 /// Creates a directory tree with files of many sizes, and with names that are awkward in shells and
@@ -45,13 +45,14 @@ fn hash(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dead() {
+fn loaded_file_tree_is_readable_while_one_node_is_down() {
     let mut cluster = Cluster::start(3);
     let source = tempfile::tempdir().unwrap();
     let tree = make_tree(source.path(), 300);
     let dir = source.path().to_str().unwrap();
     let load = ["load", "--tree", dir];
-    let mut cut_off = begin(cluster.kvctl_via(0, &[&load[..], &["--parallel", "1"]].concat()));
+    let mut cut_off =
+        spawn_kvctl(cluster.kvctl_via(0, &[&load[..], &["--parallel", "1"]].concat()));
     let one_of_the_first = tree.keys().nth(2).unwrap();
     eventually("the load to make progress", || {
         run(cluster.kvctl_via(1, &["exists", one_of_the_first])).status.success().then_some(())
@@ -61,15 +62,15 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
     let again = run(cluster.kvctl_via(0, &load));
     assert!(again.status.success() && text(&again.stderr).contains(" unchanged"));
     // Loading a dump into its own keyspace changes nothing, however often it is repeated.
-    let dump = ok(cluster.kvctl_via(1, &["dump"]));
+    let dump = run_ok(cluster.kvctl_via(1, &["dump"]));
     for via in [0, 2] {
-        ok(cluster.kvctl_via(via, &["load", "-"]).stdin(&dump));
+        run_ok(cluster.kvctl_via(via, &["load", "-"]).stdin(&dump));
     }
 
     cluster.nodes[1].kill();
     // Read through the third node immediately, before the failure is detected.
     let back = tempfile::tempdir().unwrap();
-    ok(cluster.kvctl_via(2, &["dump", "--tree", back.path().to_str().unwrap()]));
+    run_ok(cluster.kvctl_via(2, &["dump", "--tree", back.path().to_str().unwrap()]));
     for (name, value) in &tree {
         let read = fs::read(back.path().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
         assert_eq!(hash(&read), hash(value), "{name}");
@@ -77,7 +78,7 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
 
     // Overwrite some keys while n2 is down, so that it is stale when it returns.
     for name in tree.keys().take(20) {
-        ok(cluster.kvctl_via(2, &["put", name]).stdin(b"changed while n2 was away"));
+        run_ok(cluster.kvctl_via(2, &["put", name]).stdin(b"changed while n2 was away"));
     }
     cluster.nodes[1].start();
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
@@ -94,36 +95,36 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
     }
     for name in tree.keys().take(25) {
         eventually("read repair to update n2", || {
-            let [one, two] = ["n1", "n2"].map(|on| cluster.copy(2, on, name.as_bytes()));
+            let [one, two] = ["n1", "n2"].map(|on| cluster.read_copy(2, on, name.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
         });
     }
 }
 
 #[test]
-fn two_puts_with_one_context_are_two_siblings_on_every_node() {
+fn two_puts_with_the_same_context_create_siblings_on_every_node() {
     let cluster = Cluster::start(3);
     let context = cluster.dir().join("context");
     let context_arg = format!("@{}", context.display());
     let live = |expected: usize| {
         for on in ["n1", "n2", "n3"] {
             eventually(&format!("{expected} values on {on}"), || {
-                let copy = cluster.copy(0, on, b"cart");
+                let copy = cluster.read_copy(0, on, b"cart");
                 let live = copy.copies.iter().filter(|copy| !copy.tombstone).count();
                 (live == expected).then_some(())
             });
         }
     };
-    ok(cluster.kvctl(&["put", "cart", "base"]));
-    ok(cluster.kvctl(&["get", "cart", "--context-out", context.to_str().unwrap()]));
-    ok(cluster.kvctl_via(0, &["put", "cart", "one", "--context", &context_arg]));
-    ok(cluster.kvctl_via(1, &["put", "cart", "two", "--context", &context_arg]));
+    run_ok(cluster.kvctl(&["put", "cart", "base"]));
+    run_ok(cluster.kvctl(&["get", "cart", "--context-out", context.to_str().unwrap()]));
+    run_ok(cluster.kvctl_via(0, &["put", "cart", "one", "--context", &context_arg]));
+    run_ok(cluster.kvctl_via(1, &["put", "cart", "two", "--context", &context_arg]));
     live(2);
     let get = run(cluster.kvctl_via(2, &["get", "cart"]));
     assert_eq!((get.status.code(), get.stdout.len()), (Some(4), 0), "{}", text(&get.stderr));
 
     // The merged context resolves both siblings.
-    let joined = ok(cluster.kvctl_via(
+    let joined = run_ok(cluster.kvctl_via(
         2,
         &[
             "get",
@@ -143,33 +144,37 @@ fn two_puts_with_one_context_are_two_siblings_on_every_node() {
             .len(),
         2
     );
-    ok(cluster.kvctl_via(2, &["put", "cart", "both", "--context", &context_arg]));
+    run_ok(cluster.kvctl_via(2, &["put", "cart", "both", "--context", &context_arg]));
     live(1);
-    assert_eq!(ok(cluster.kvctl_via(0, &["get", "cart"])), b"both");
+    assert_eq!(run_ok(cluster.kvctl_via(0, &["get", "cart"])), b"both");
 
     // A delete with the context of one sibling removes only that sibling.
-    ok(cluster.kvctl_via(1, &["put", "cart", "other", "--blind"]));
+    run_ok(cluster.kvctl_via(1, &["put", "cart", "other", "--blind"]));
     live(2);
-    let json = ok(cluster.kvctl(&["get", "cart", "-o", "json"]));
+    let json = run_ok(cluster.kvctl(&["get", "cart", "-o", "json"]));
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     let both = "Ym90aA=="; // "both"
     let sibling =
         json["siblings"].as_array().unwrap().iter().find(|s| s["value_b64"] == both).unwrap();
-    ok(cluster.kvctl(&["delete", "cart", "--context", sibling["context"].as_str().unwrap()]));
+    run_ok(cluster.kvctl(&["delete", "cart", "--context", sibling["context"].as_str().unwrap()]));
     live(1);
-    assert_eq!(ok(cluster.kvctl_via(2, &["get", "cart"])), b"other");
+    assert_eq!(run_ok(cluster.kvctl_via(2, &["get", "cart"])), b"other");
 }
 
 #[test]
-fn a_put_reply_covers_the_writers_own_value_and_no_strangers() {
+fn put_context_covers_own_value_but_not_concurrent_values() {
     let cluster = Cluster::start(3);
     let mine = cluster.dir().join("mine");
-    ok(cluster.kvctl_via(0, &["put", "k", "strangers", "--blind"]));
-    ok(cluster
-        .kvctl_via(0, &["put", "k", "mine", "--blind", "--context-out", mine.to_str().unwrap()]));
+    run_ok(cluster.kvctl_via(0, &["put", "k", "strangers", "--blind"]));
+    run_ok(
+        cluster.kvctl_via(
+            0,
+            &["put", "k", "mine", "--blind", "--context-out", mine.to_str().unwrap()],
+        ),
+    );
     let again = format!("@{}", mine.display());
-    ok(cluster.kvctl_via(1, &["put", "k", "mine again", "--context", &again]));
-    let json = ok(cluster.kvctl_via(2, &["get", "k", "-o", "json"]));
+    run_ok(cluster.kvctl_via(1, &["put", "k", "mine again", "--context", &again]));
+    let json = run_ok(cluster.kvctl_via(2, &["get", "k", "-o", "json"]));
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     let values: Vec<&str> = json["siblings"]
         .as_array()
@@ -182,29 +187,29 @@ fn a_put_reply_covers_the_writers_own_value_and_no_strangers() {
 }
 
 #[test]
-fn any_bytes_go_through_a_pipe_and_back() {
+fn binary_values_round_trip_through_stdin_and_stdout() {
     let cluster = Cluster::start(3);
     for (i, len) in [0, 1, 4096, 1 << 20].into_iter().enumerate() {
         let value = random_bytes(len);
         let key = format!("k{i}");
-        ok(cluster.kvctl_via(i % 3, &["put", &key]).stdin(&value));
-        assert!(ok(cluster.kvctl_via((i + 1) % 3, &["get", &key])) == value, "{len} bytes");
+        run_ok(cluster.kvctl_via(i % 3, &["put", &key]).stdin(&value));
+        assert!(run_ok(cluster.kvctl_via((i + 1) % 3, &["get", &key])) == value, "{len} bytes");
     }
     let missing = run(cluster.kvctl(&["get", "nothing"]));
     assert_eq!((missing.status.code(), missing.stdout.len()), (Some(3), 0));
-    ok(cluster.kvctl(&["delete", "k1"]));
+    run_ok(cluster.kvctl(&["delete", "k1"]));
     assert_eq!(run(cluster.kvctl_via(2, &["get", "k1"])).status.code(), Some(3));
 }
 
 #[test]
-fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
+fn quorum_error_is_prompt_and_detailed_with_two_of_three_nodes_down() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    ok(cluster.kvctl(&["put", "-k", "strict", "k", "v"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["put", "-k", "strict", "k", "v"]));
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     for args in [&["get", "-k", "strict", "k"][..], &["put", "-k", "strict", "k", "w", "--blind"]] {
-        one_of_three("an error before the timeout", || {
+        try_three_times("an error before the timeout", || {
             let started = Instant::now();
             let failed = run(cluster.kvctl_via(0, &[args, &["--timeout", "5s"]].concat()));
             let (error, took) = (text(&failed.stderr), started.elapsed());
@@ -253,11 +258,11 @@ fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
 
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    assert_eq!(ok(cluster.kvctl(&["get", "-k", "strict", "k"])).len(), 1);
+    assert_eq!(run_ok(cluster.kvctl(&["get", "-k", "strict", "k"])).len(), 1);
 }
 
 #[test]
-fn no_request_fails_while_one_of_three_is_killed_and_comes_back() {
+fn no_request_fails_while_one_of_three_nodes_restarts() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client(0);
     let mut put_and_get = |i: usize| {
@@ -285,53 +290,53 @@ fn no_request_fails_while_one_of_three_is_killed_and_comes_back() {
 }
 
 #[test]
-fn a_paused_node_costs_no_request() {
+fn no_request_fails_while_one_node_is_paused() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "k", "v"]));
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
     cluster.nodes[2].signal(Signal::STOP);
     for i in 0..20 {
         let started = Instant::now();
-        ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), "v"]));
-        ok(cluster.kvctl_via((i + 1) % 2, &["get", &format!("k{i}")]));
+        run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), "v"]));
+        run_ok(cluster.kvctl_via((i + 1) % 2, &["get", &format!("k{i}")]));
         assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     }
     cluster.wait_until_up(0, &["n1", "n2"]);
     cluster.nodes[2].signal(Signal::CONT);
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    assert!(cluster.nodes[2].has_ended().is_none());
+    assert!(cluster.nodes[2].exit_status().is_none());
 }
 
 #[test]
-fn all_killed_at_once_lose_nothing_that_was_acknowledged() {
+fn acknowledged_writes_survive_killing_all_nodes() {
     let mut cluster = Cluster::start(3);
     for i in 0..30 {
-        ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &format!("v{i}")]));
+        run_ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &format!("v{i}")]));
     }
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start());
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for i in 0..30 {
-        let value = ok(cluster.kvctl_via((i + 1) % 3, &["get", &format!("k{i}"), "--r", "3"]));
+        let value = run_ok(cluster.kvctl_via((i + 1) % 3, &["get", &format!("k{i}"), "--r", "3"]));
         assert_eq!(value, format!("v{i}").as_bytes());
     }
     // A new incarnation coordinates under a new actor, and still supersedes the values that it
     // reads.
-    ok(cluster.kvctl_via(0, &["put", "k0", "after"]));
-    assert_eq!(ok(cluster.kvctl_via(1, &["get", "k0"])), b"after");
+    run_ok(cluster.kvctl_via(0, &["put", "k0", "after"]));
+    assert_eq!(run_ok(cluster.kvctl_via(1, &["get", "k0"])), b"after");
 }
 
 #[test]
 fn sigterm_drains_and_exits_0() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "k", "v"]));
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
     for node in &mut cluster.nodes {
         let status = node.stop();
         assert!(status.success(), "{status}: {}", node.log());
     }
     cluster.nodes.iter_mut().for_each(|node| node.start());
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
-    assert_eq!(ok(cluster.kvctl(&["get", "k"])), b"v");
-    cluster.is_linked_without_grpc();
+    assert_eq!(run_ok(cluster.kvctl(&["get", "k"])), b"v");
+    cluster.assert_no_grpc_links();
 }
 
 #[test]
@@ -339,39 +344,42 @@ fn a_node_that_is_not_a_replica_forwards_puts_and_coordinates_gets() {
     let mut cluster = Cluster::start(5);
     let keys: Vec<String> = (0..25).map(|i| format!("key {i}")).collect();
     for (i, key) in keys.iter().enumerate() {
-        ok(cluster.kvctl_via(i % 5, &["put", key, &format!("v{i}")]));
-        assert_eq!(ok(cluster.kvctl_via((i + 2) % 5, &["get", key])), format!("v{i}").as_bytes());
+        run_ok(cluster.kvctl_via(i % 5, &["put", key, &format!("v{i}")]));
+        assert_eq!(
+            run_ok(cluster.kvctl_via((i + 2) % 5, &["get", key])),
+            format!("v{i}").as_bytes()
+        );
     }
     // Copies are stored on exactly the three nodes that `locate` reports.
-    let located = ok(cluster.kvctl(&["locate", &keys[0], "-o", "json"]));
+    let located = run_ok(cluster.kvctl(&["locate", &keys[0], "-o", "json"]));
     let located: serde_json::Value = serde_json::from_slice(&located).unwrap();
-    let homes: Vec<String> = located["data"]["preference"]
+    let primaries: Vec<String> = located["data"]["preference"]
         .as_array()
         .unwrap()
         .iter()
         .filter(|node| node["fallback"] == false)
         .map(|node| node["node"].as_str().unwrap().to_owned())
         .collect();
-    assert_eq!(homes.len(), 3, "{located}");
+    assert_eq!(primaries.len(), 3, "{located}");
     for on in ["n1", "n2", "n3", "n4", "n5"] {
         eventually("the copies to be on the primary replicas", || {
-            let present = cluster.copy(0, on, keys[0].as_bytes()).present;
-            (present == homes.iter().any(|home| home == on)).then_some(())
+            let present = cluster.read_copy(0, on, keys[0].as_bytes()).present;
+            (present == primaries.iter().any(|primary| primary == on)).then_some(())
         });
     }
     // With one node down, every key can still be read and written through any other node.
     cluster.nodes[4].kill();
     for (i, key) in keys.iter().enumerate() {
-        ok(cluster.kvctl_via(i % 4, &["put", key, "again"]));
-        assert_eq!(ok(cluster.kvctl_via((i + 1) % 4, &["get", key])), b"again");
+        run_ok(cluster.kvctl_via(i % 4, &["put", key, "again"]));
+        assert_eq!(run_ok(cluster.kvctl_via((i + 1) % 4, &["get", key])), b"again");
     }
 }
 
 #[test]
 fn malformed_requests_get_a_typed_error_and_store_nothing() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "source", "v"]));
-    let json = ok(cluster.kvctl(&["get", "source", "-o", "json"]));
+    run_ok(cluster.kvctl(&["put", "source", "v"]));
+    let json = run_ok(cluster.kvctl(&["get", "source", "-o", "json"]));
     assert!(!json.is_empty());
     let client = cluster.client(0);
     let of_source = GetRequest { key: "source".into(), ..Default::default() };
@@ -416,13 +424,18 @@ fn malformed_requests_get_a_typed_error_and_store_nothing() {
         let _ = raw.write_all(&random_bytes(2000)); // the node may close the connection first
         let _ = raw.read(&mut [0; 100]);
     }
-    assert!(cluster.nodes[0].has_ended().is_none(), "{}", cluster.nodes[0].log());
-    let keys = ok(cluster.kvctl(&["dump", "--hash"]));
-    assert_eq!(text(&keys).lines().count(), 1, "only the valid put must be stored: {}", text(&keys));
+    assert!(cluster.nodes[0].exit_status().is_none(), "{}", cluster.nodes[0].log());
+    let keys = run_ok(cluster.kvctl(&["dump", "--hash"]));
+    assert_eq!(
+        text(&keys).lines().count(),
+        1,
+        "only the valid put must be stored: {}",
+        text(&keys)
+    );
 }
 
 #[test]
-fn a_node_of_another_cluster_at_a_members_address_is_refused_with_the_reason() {
+fn foreign_node_at_a_member_address_is_rejected_with_a_reason() {
     let mut ours = Cluster::start(3);
     let mut theirs = Cluster::start(1);
     ours.nodes[1].stop();
@@ -430,36 +443,36 @@ fn a_node_of_another_cluster_at_a_members_address_is_refused_with_the_reason() {
     theirs.nodes[0].address.clone_from(&ours.nodes[1].address);
     theirs.nodes[0].start();
     eventually("n1 to report the foreign node at n2's address", || {
-        let shown = ok(ours.kvctl_via(0, &["nodes", "show", "n2"]));
+        let shown = run_ok(ours.kvctl_via(0, &["nodes", "show", "n2"]));
         text(&shown).contains("another cluster").then_some(())
     });
-    ok(ours.kvctl_via(0, &["put", "k", "v"]));
+    run_ok(ours.kvctl_via(0, &["put", "k", "v"]));
     theirs.nodes[0].kill();
     ours.nodes[1].start();
     ours.wait_until_up(0, &["n1", "n2", "n3"]);
 }
 
 #[test]
-fn keyspaces_made_on_two_nodes_at_once_are_both_known_everywhere() {
+fn concurrently_created_keyspaces_reach_every_node() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
     std::thread::scope(|scope| {
         for (position, name) in [(0, "left"), (1, "right")] {
             let cluster = &cluster;
             let create = ["keyspaces", "create", name, "--w", "3", "--mode", "strict"];
-            scope.spawn(move || ok(cluster.kvctl_via(position, &create)));
+            scope.spawn(move || run_ok(cluster.kvctl_via(position, &create)));
         }
     });
     cluster.nodes[2].start();
     for position in 0..3 {
         eventually("both keyspaces on every node", || {
-            let list = ok(cluster.kvctl_via(position, &["keyspaces", "list", "-o", "name"]));
+            let list = run_ok(cluster.kvctl_via(position, &["keyspaces", "list", "-o", "name"]));
             (text(&list).split_whitespace().collect::<Vec<_>>() == ["default", "left", "right"])
                 .then_some(())
         });
     }
     eventually("all nodes to agree on the layout", || {
-        let status = text(&ok(cluster.kvctl(&["status"])));
+        let status = text(&run_ok(cluster.kvctl(&["status"])));
         status.contains("agreed by 3 of 3").then_some(())
     });
     let again = run(cluster.kvctl(&["keyspaces", "create", "left"]));
@@ -467,7 +480,7 @@ fn keyspaces_made_on_two_nodes_at_once_are_both_known_everywhere() {
 }
 
 #[test]
-fn a_blank_node_says_so_and_a_member_cannot_be_made_a_member_again() {
+fn blank_node_rejects_requests_and_member_cannot_be_initialized_again() {
     let cluster = Cluster::blank(1);
     let get = run(cluster.kvctl(&["get", "k"]));
     assert_eq!(get.status.code(), Some(8), "{}", text(&get.stderr));
@@ -476,7 +489,7 @@ fn a_blank_node_says_so_and_a_member_cannot_be_made_a_member_again() {
     let other = Cluster::start(1);
     let members =
         [format!("a={}", cluster.nodes[0].address), format!("b={}", other.nodes[0].address)];
-    let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).args_of(&members);
+    let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).with_args(&members);
     let refused = run(init);
     assert_eq!(refused.status.code(), Some(4), "{}", text(&refused.stderr));
     // The failed command changed nothing, so the node is still blank.
@@ -484,7 +497,7 @@ fn a_blank_node_says_so_and_a_member_cannot_be_made_a_member_again() {
 }
 
 #[test]
-fn health_tells_whether_clients_are_served_and_who_watches_hears_of_every_change() {
+fn grpc_health_reports_serving_status_and_streams_every_change() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};
     use tonic_health::pb::health_client::HealthClient;
@@ -512,9 +525,9 @@ fn health_tells_whether_clients_are_served_and_who_watches_hears_of_every_change
     is_now(&cluster, NotServing); // the node has no cluster yet
     let mut cluster = cluster.init();
     is_now(&cluster, Serving);
-    ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
     is_now(&cluster, NotServing);
-    ok(cluster.kvctl_via(1, &["nodes", "undrain", "n1", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["nodes", "undrain", "n1", "--yes"]));
     is_now(&cluster, Serving);
     cluster.nodes[0].signal(Signal::TERM);
     for watch in &mut watches {
@@ -523,7 +536,7 @@ fn health_tells_whether_clients_are_served_and_who_watches_hears_of_every_change
         // An open watch does not delay the shutdown.
         assert!(cluster.block_on(watch.message()).unwrap().is_none());
     }
-    assert!(cluster.nodes[0].wait_for_end().success());
+    assert!(cluster.nodes[0].wait_for_exit().success());
 }
 
 /// Lists the services that one version of the reflection service reports.
@@ -547,7 +560,7 @@ macro_rules! services {
 }
 
 #[test]
-fn reflection_is_served_in_the_version_tools_ask_for() {
+fn grpc_reflection_is_served_in_v1_and_v1alpha() {
     let cluster = Cluster::blank(1);
     let uri = format!("http://{}", cluster.nodes[0].address);
     cluster.block_on(async {
@@ -562,7 +575,7 @@ fn reflection_is_served_in_the_version_tools_ask_for() {
 }
 
 #[test]
-fn many_large_values_read_at_once_break_no_link() {
+fn concurrent_large_reads_do_not_break_peer_connections() {
     let cluster = Cluster::start(3);
     let client = cluster.client(0);
     let value = random_bytes(4 << 20);
@@ -601,7 +614,7 @@ fn many_large_values_read_at_once_break_no_link() {
                         }
                     }
                 };
-                tokio::spawn(tokio::time::timeout(PATIENCE, answered))
+                tokio::spawn(tokio::time::timeout(WAIT_TIMEOUT, answered))
             })
             .collect();
         for get in gets {
@@ -620,7 +633,7 @@ fn many_large_values_read_at_once_break_no_link() {
 }
 
 #[test]
-fn a_peer_that_stops_taking_messages_is_noticed_under_load() {
+fn unresponsive_peer_is_detected_under_load() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].signal(Signal::STOP);
     let client = cluster.client(0);
@@ -645,11 +658,11 @@ fn a_peer_that_stops_taking_messages_is_noticed_under_load() {
     cluster.wait_until_up(0, &["n1", "n2"]);
     cluster.nodes[2].signal(Signal::CONT);
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    assert!(cluster.nodes[2].has_ended().is_none());
+    assert!(cluster.nodes[2].exit_status().is_none());
 }
 
 #[test]
-fn a_node_that_was_paused_lists_nothing_that_was_overwritten_meanwhile() {
+fn resumed_node_does_not_list_stale_values() {
     const KEYS: usize = 400;
     let cluster = Cluster::start(3);
     let put_all = |byte: u8| {
@@ -685,10 +698,10 @@ fn a_node_that_was_paused_lists_nothing_that_was_overwritten_meanwhile() {
 }
 
 #[test]
-fn a_node_paused_while_a_keyspace_is_made_learns_it_when_it_goes_on() {
+fn resumed_node_learns_of_a_keyspace_created_while_it_was_paused() {
     let cluster = Cluster::start(3);
     cluster.nodes[1].signal(Signal::STOP);
-    ok(cluster.kvctl_via(0, &["keyspaces", "create", "billing"]));
+    run_ok(cluster.kvctl_via(0, &["keyspaces", "create", "billing"]));
     cluster.nodes[1].signal(Signal::CONT);
     eventually("n2 to know the keyspace", || {
         let list = run(cluster.kvctl_via(1, &["keyspaces", "list", "-o", "name"]));
@@ -697,26 +710,26 @@ fn a_node_paused_while_a_keyspace_is_made_learns_it_when_it_goes_on() {
 }
 
 #[test]
-fn nodes_that_all_came_back_at_other_addresses_are_told_of_each_other() {
+fn cluster_recovers_after_all_nodes_change_address() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "kept", "here"]));
+    run_ok(cluster.kvctl(&["put", "kept", "here"]));
     cluster.nodes.iter_mut().for_each(Node::kill);
     for node in &mut cluster.nodes {
         node.address = free_address();
         node.start();
     }
-    exits(&run(cluster.kvctl_via(0, &["get", "kept"])), 5);
+    assert_exit_code(&run(cluster.kvctl_via(0, &["get", "kept"])), 5);
     // Give one node the new addresses of the others. They learn its address when it connects.
     for node in &cluster.nodes[1..] {
         let set = ["nodes", "set", &node.name, "--address", &node.address, "--yes"];
-        ok(cluster.kvctl_via(0, &set));
+        run_ok(cluster.kvctl_via(0, &set));
     }
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     eventually("all nodes to know n1's address", || {
-        let known = |via| text(&ok(cluster.kvctl_via(via, &["nodes", "list"])));
+        let known = |via| text(&run_ok(cluster.kvctl_via(via, &["nodes", "list"])));
         (0..3).all(|via| known(via).contains(&cluster.nodes[0].address)).then_some(())
     });
-    assert_eq!(text(&ok(cluster.kvctl_via(2, &["get", "kept"]))), "here");
+    assert_eq!(text(&run_ok(cluster.kvctl_via(2, &["get", "kept"]))), "here");
 }
 
 #[test]
@@ -724,5 +737,5 @@ fn nodes_that_all_came_back_at_other_addresses_are_told_of_each_other() {
 fn a_node_that_dies_after_the_last_assertion_fails_the_test() {
     let mut cluster = Cluster::blank(1);
     cluster.nodes[0].signal(Signal::KILL);
-    eventually("the node to exit", || cluster.nodes[0].has_ended());
+    eventually("the node to exit", || cluster.nodes[0].exit_status());
 }

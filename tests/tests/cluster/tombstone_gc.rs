@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tests::eventually;
-use tests::process::{Cluster, ok, run};
+use tests::process::{Cluster, run, run_ok};
 
 /// Starts nodes that scan for tombstones every second and collect them after a grace period of one
 /// second, so that tests need not wait for minutes.
@@ -20,18 +20,18 @@ fn gc_status(cluster: &Cluster) -> Vec<Value> {
     status["data"].as_array().unwrap().clone()
 }
 
-fn number(of: &Value, name: &str) -> u64 {
+fn counter(of: &Value, name: &str) -> u64 {
     of[name].as_str().unwrap().parse().unwrap()
 }
 
 /// Triggers two more collection passes on every node, waits for them to finish, and returns the
 /// status.
-fn two_walks(cluster: &Cluster) -> Vec<Value> {
+fn run_two_gc_passes(cluster: &Cluster) -> Vec<Value> {
     let ended =
         |status: &[Value]| status.iter().map(|it| it["ended_at"].clone()).collect::<Vec<_>>();
     let mut last = ended(&gc_status(cluster));
     for _ in 0..2 {
-        ok(cluster.kvctl(&["gc", "run"]));
+        run_ok(cluster.kvctl(&["gc", "run"]));
         last = eventually("every node to finish a collection pass", || {
             let now = ended(&gc_status(cluster));
             now.iter().zip(&last).all(|(now, last)| now != last).then_some(now)
@@ -41,16 +41,16 @@ fn two_walks(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// Waits until no node has any record of these keys.
-fn all_reaped(cluster: &Cluster, keys: &[String]) {
+fn wait_until_collected(cluster: &Cluster, keys: &[String]) {
     let nodes: Vec<String> = (1..=cluster.nodes.len()).map(|i| format!("n{i}")).collect();
     let held =
-        |key: &String| nodes.iter().any(|node| cluster.copy(0, node, key.as_bytes()).present);
+        |key: &String| nodes.iter().any(|node| cluster.read_copy(0, node, key.as_bytes()).present);
     eventually("every tombstone to be collected", || {
-        ok(cluster.kvctl(&["gc", "run"]));
+        run_ok(cluster.kvctl(&["gc", "run"]));
         (!keys.iter().any(held)).then_some(())
     });
-    let status = two_walks(cluster);
-    assert!(status.iter().all(|node| number(node, "tombstones") == 0), "{status:?}");
+    let status = run_two_gc_passes(cluster);
+    assert!(status.iter().all(|node| counter(node, "tombstones") == 0), "{status:?}");
 }
 
 fn keys(count: usize) -> Vec<String> {
@@ -58,15 +58,15 @@ fn keys(count: usize) -> Vec<String> {
 }
 
 #[test]
-fn tombstones_go_on_every_node_and_comparing_does_not_bring_them_back() {
+fn collected_tombstones_are_not_restored_by_anti_entropy() {
     let cluster = start(3, "1s");
     let keys = keys(30);
     for key in &keys {
-        ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
-        ok(cluster.kvctl(&["delete", key]));
+        run_ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
+        run_ok(cluster.kvctl(&["delete", key]));
     }
-    all_reaped(&cluster, &keys);
-    let reaped: u64 = gc_status(&cluster).iter().map(|node| number(node, "reaped")).sum();
+    wait_until_collected(&cluster, &keys);
+    let reaped: u64 = gc_status(&cluster).iter().map(|node| counter(node, "reaped")).sum();
     assert_eq!(reaped, 30, "each key must be collected by exactly one node");
 
     let rounds = || {
@@ -75,8 +75,8 @@ fn tombstones_go_on_every_node_and_comparing_does_not_bring_them_back() {
         let nodes = status["data"].as_array().unwrap().clone();
         let pairs: Vec<Value> =
             nodes.iter().flat_map(|node| node["pairs"].as_array().unwrap().clone()).collect();
-        let sum = |name: &str| -> u64 { pairs.iter().map(|pair| number(pair, name)).sum() };
-        (pairs.iter().map(|pair| number(pair, "rounds")).min().unwrap(), sum("repaired"))
+        let sum = |name: &str| -> u64 { pairs.iter().map(|pair| counter(pair, name)).sum() };
+        (pairs.iter().map(|pair| counter(pair, "rounds")).min().unwrap(), sum("repaired"))
     };
     let (before, _) = rounds();
     let (before, repaired) = eventually("every pair to complete a round", || {
@@ -89,16 +89,16 @@ fn tombstones_go_on_every_node_and_comparing_does_not_bring_them_back() {
     });
     assert_eq!(after, repaired, "nothing is left to repair");
     for key in &keys {
-        assert!(!cluster.copy(0, "n2", key.as_bytes()).present, "{key} was resurrected");
+        assert!(!cluster.read_copy(0, "n2", key.as_bytes()).present, "{key} was resurrected");
     }
 }
 
 #[test]
-fn a_node_that_was_away_never_brings_a_deleted_key_back() {
+fn stale_node_never_resurrects_a_deleted_key() {
     let mut cluster = start(3, "off");
     let keys = keys(20);
     for key in &keys {
-        ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
+        run_ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
     }
     cluster.nodes[2].kill();
     eventually("a put to succeed without n3", || {
@@ -108,27 +108,27 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
             .then_some(())
     });
     for key in &keys {
-        ok(cluster.kvctl(&["delete", key]));
+        run_ok(cluster.kvctl(&["delete", key]));
     }
-    let away = two_walks_of_two(&cluster);
+    let away = blocked_gc_errors(&cluster);
     assert!(away.iter().all(|error| error.contains("waiting for n3")), "{away:?}");
 
     // n3 returns with the old values. Its hints are dropped, so only anti-entropy can deliver the
     // deletes.
     for holder in ["n1", "n2"] {
-        ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
+        run_ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
     }
     cluster.nodes[2].start();
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
     }
-    let status = two_walks(&cluster);
+    let status = run_two_gc_passes(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
     assert!(stays.contains("n3 does not hold the same tombstone"), "{stays}");
-    assert_eq!(status.iter().map(|node| number(node, "reaped")).sum::<u64>(), 0);
+    assert_eq!(status.iter().map(|node| counter(node, "reaped")).sum::<u64>(), 0);
 
-    ok(cluster.kvctl(&["repair", "start"]));
-    all_reaped(&cluster, &keys);
+    run_ok(cluster.kvctl(&["repair", "start"]));
+    wait_until_collected(&cluster, &keys);
     for key in &keys {
         assert_eq!(run(cluster.kvctl(&["get", key, "--r", "3"])).status.code(), Some(3), "{key}");
     }
@@ -136,7 +136,7 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
 
 /// Triggers a collection pass on n1 and n2 while n3 is down, and returns the errors that they
 /// report.
-fn two_walks_of_two(cluster: &Cluster) -> Vec<String> {
+fn blocked_gc_errors(cluster: &Cluster) -> Vec<String> {
     ["n1", "n2"]
         .map(|name| {
             run(cluster.kvctl(&["gc", "run", "--node", name]));
@@ -150,17 +150,17 @@ fn two_walks_of_two(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn a_hint_older_than_the_delete_keeps_the_tombstone() {
+fn pending_hint_older_than_the_delete_blocks_tombstone_collection() {
     let mut cluster = start(4, "off");
-    let located = ok(cluster.kvctl(&["locate", "k", "-o", "json"]));
+    let located = run_ok(cluster.kvctl(&["locate", "k", "-o", "json"]));
     let located: Value = serde_json::from_slice(&located).unwrap();
     let preference = located["data"]["preference"].as_array().unwrap();
     let position = |at: usize| -> usize {
         preference[at]["node"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1
     };
-    let (home, other) = (position(1), position(0));
-    let name = format!("n{}", home + 1);
-    cluster.nodes[home].kill();
+    let (primary, other) = (position(1), position(0));
+    let name = format!("n{}", primary + 1);
+    cluster.nodes[primary].kill();
     let via = |args: &[&str]| run(cluster.kvctl_via(other, args));
     eventually("a fallback to store the value", || {
         via(&["put", "k", "old", "--blind"]);
@@ -169,7 +169,7 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
         hints["data"].as_array()?.iter().any(|hint| hint["target"] == name.as_str()).then_some(())
     });
     assert!(via(&["hints", "pause"]).status.code().is_some_and(|code| code == 0 || code == 12));
-    cluster.nodes[home].start();
+    cluster.nodes[primary].start();
     for at in 0..4 {
         cluster.wait_until_up(at, &["n1", "n2", "n3", "n4"]);
     }
@@ -178,15 +178,15 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
         let delete = run(cluster.kvctl_via(other, &["delete", "k", "--w", "3"]));
         delete.status.success().then_some(())
     });
-    let status = two_walks(&cluster);
+    let status = run_two_gc_passes(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
     assert!(stays.contains("has pending hints for these keys"), "{stays}");
-    assert_eq!(status.iter().map(|node| number(node, "reaped")).sum::<u64>(), 0);
+    assert_eq!(status.iter().map(|node| counter(node, "reaped")).sum::<u64>(), 0);
 
-    ok(cluster.kvctl(&["hints", "resume"]));
-    all_reaped(&cluster, &["k".to_owned()]);
+    run_ok(cluster.kvctl(&["hints", "resume"]));
+    wait_until_collected(&cluster, &["k".to_owned()]);
     for node in ["n1", "n2", "n3", "n4"] {
-        assert!(!cluster.copy(0, node, b"k").present, "the value was resurrected on {node}");
+        assert!(!cluster.read_copy(0, node, b"k").present, "the value was resurrected on {node}");
     }
     assert_eq!(run(cluster.kvctl(&["get", "k", "--r", "3"])).status.code(), Some(3));
 }

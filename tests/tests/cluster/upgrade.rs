@@ -11,18 +11,20 @@ use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use tests::http::ask;
-use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, Kvctl, Node, binary, ok, reports_listening, run, text};
-use tests::requirements::{Requirement, Unmet, old_release};
-use tests::topology::{exits, json};
+use tests::http::send_request;
+use tests::load::{Load, LoadOptions, Summary};
+use tests::process::{Cluster, Kvctl, Node, binary, reports_listening, run, run_ok, text};
+use tests::requirements::{Requirement, UnmetRequirement, old_release};
+use tests::topology::{assert_exit_code, json};
 use tests::{check, eventually};
 
 /// An earlier release at protocol level 2 or above. Level 1 has neither counters nor TTLs.
 const LEVEL_2: Requirement = Requirement {
     name: "a release with counters",
     probe: || {
-        (released_level() >= 2).then_some(()).ok_or_else(|| Unmet::because("KVD_OLD_LEVEL is 1"))
+        (released_level() >= 2)
+            .then_some(())
+            .ok_or_else(|| UnmetRequirement::new("KVD_OLD_LEVEL is 1"))
     },
 };
 
@@ -32,14 +34,14 @@ fn released_level() -> u64 {
 }
 
 /// A cluster of three nodes, each of which runs the old or the new release.
-struct Mixed {
+struct MixedCluster {
     dir: tempfile::TempDir,
     /// The nodes' names, addresses and directories. Their processes are in `running`.
     nodes: Vec<Node>,
     running: Vec<Child>,
 }
 
-impl Drop for Mixed {
+impl Drop for MixedCluster {
     fn drop(&mut self) {
         for child in &mut self.running {
             let _ = child.kill(); // the process may already have exited
@@ -51,7 +53,7 @@ impl Drop for Mixed {
     }
 }
 
-impl Mixed {
+impl MixedCluster {
     /// Starts each node with its binary, and initializes the cluster through the node at index
     /// `first`.
     fn start(binaries: [&Path; 3], first: usize) -> Self {
@@ -60,12 +62,12 @@ impl Mixed {
             (1..=3).map(|number| Node::new(dir.path(), &format!("n{number}"))).collect();
         let running = nodes.iter().zip(binaries).map(|(node, kvd)| spawn(kvd, node)).collect();
         let mixed = Self { dir, nodes, running };
-        mixed.nodes.iter().for_each(wait_until_it_listens);
+        mixed.nodes.iter().for_each(wait_until_listening);
         let members: Vec<String> =
             mixed.nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();
         let init = ["cluster", "init", "--name", "mixed", "--yes"];
         let at = &mixed.nodes[first].address;
-        ok(Kvctl::new(mixed.dir.path(), at, &init).args_of(&members));
+        run_ok(Kvctl::new(mixed.dir.path(), at, &init).with_args(&members));
         mixed
     }
 
@@ -86,11 +88,11 @@ impl Mixed {
     fn restart(&mut self, at: usize, kvd: &Path) {
         let name = self.nodes[at].name.clone();
         let safe = format!("safe-to-stop:{name}");
-        ok(self.kvctl(&["check", "--require", &safe, "--wait", "--timeout", "2m"]));
-        ok(self.kvctl(&["nodes", "drain", &name, "--wait", "--yes"]));
+        run_ok(self.kvctl(&["check", "--require", &safe, "--wait", "--timeout", "2m"]));
+        run_ok(self.kvctl(&["nodes", "drain", &name, "--wait", "--yes"]));
         assert!(self.stop(at).success());
         self.running[at] = spawn(kvd, &self.nodes[at]);
-        ok(self.kvctl(&["nodes", "wait", &name, "--for", "in-sync", "--timeout", "2m"]));
+        run_ok(self.kvctl(&["nodes", "wait", &name, "--for", "in-sync", "--timeout", "2m"]));
     }
 }
 
@@ -110,21 +112,23 @@ fn rejects_format(log: &str, format: u32) -> bool {
         || log.contains(&format!("has format {format}"))
 }
 
-fn wait_until_it_listens(node: &Node) {
+fn wait_until_listening(node: &Node) {
     let listens = || reports_listening(&node.log()) && TcpStream::connect(&node.address).is_ok();
     eventually("the node to listen", || listens().then_some(()));
 }
 
 #[test(needs(OLD_RELEASE))]
-fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
+fn rolling_upgrade_fails_no_request() {
     let (old, new) = (old_release(), binary("kvd"));
     for order in [[0, 1, 2], [2, 0, 1]] {
-        let mut mixed = Mixed::start([&old; 3], 0);
-        let options = Options { per_second: Some(200), keys: 100, ..Options::default() };
+        let mut mixed = MixedCluster::start([&old; 3], 0);
+        let options = LoadOptions { per_second: Some(200), keys: 100, ..LoadOptions::default() };
         let load = Load::start(&mixed.nodes, options);
         let more = |count| {
-            let enough = load.begun() + count;
-            eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
+            let enough = load.invoked_count() + count;
+            eventually("the load to make progress", || {
+                (load.invoked_count() >= enough).then_some(())
+            });
         };
         more(200);
         for at in order {
@@ -132,30 +136,31 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
             more(200);
         }
         let history = load.stop_and_read_all(3);
-        let summary = Summary::of(&history);
+        let summary = Summary::from_history(&history);
         for kind in ["get", "put", "delete"] {
-            let counts = summary.of_kind(kind);
+            let counts = summary.stats_for(kind);
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
-        check::expect_sound(&history, mixed.dir.path());
+        check::assert_consistent(&history, mixed.dir.path());
 
         // Once the new level is active, the old release refuses to open the data directory.
         let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
         eventually("the new protocol level to be active", activated);
         assert!(mixed.stop(2).success());
         mixed.running[2] = spawn(&old, &mixed.nodes[2]);
-        let refused = eventually("the old release to exit", || mixed.running[2].try_wait().unwrap());
+        let refused =
+            eventually("the old release to exit", || mixed.running[2].try_wait().unwrap());
         assert_eq!(refused.code(), Some(1));
         assert!(mixed.nodes[2].log().contains("has format"), "{}", mixed.nodes[2].log());
     }
 }
 
 #[test(needs(OLD_RELEASE))]
-fn nodes_of_both_releases_make_a_cluster_whichever_is_asked() {
+fn mixed_version_cluster_can_be_initialized_through_any_node() {
     let (old, new) = (old_release(), binary("kvd"));
     for first in 0..3 {
-        let mixed = Mixed::start([&old, &new, &new], first);
-        ok(mixed.kvctl(&["put", "k", "v", "--w", "3"]));
+        let mixed = MixedCluster::start([&old, &new, &new], first);
+        run_ok(mixed.kvctl(&["put", "k", "v", "--w", "3"]));
         for node in &mixed.nodes {
             let get = ["get", "k", "--r", "3"];
             let got = run(Kvctl::new(mixed.dir.path(), &node.address, &get));
@@ -166,14 +171,14 @@ fn nodes_of_both_releases_make_a_cluster_whichever_is_asked() {
 
 // === protocol levels ===
 
-const NEWEST: u64 = proto::build::PROTOCOL_LEVEL as u64;
+const NEWEST_LEVEL: u64 = proto::build::PROTOCOL_LEVEL as u64;
 
 /// The build that a node runs.
 #[derive(Clone, Copy)]
 enum Build<'a> {
     Current,
     /// This build, capped at a lower protocol level.
-    Held(u64),
+    Capped(u64),
     Released(&'a Path),
 }
 
@@ -181,15 +186,15 @@ impl Build<'_> {
     fn install(self, node: &mut Node) {
         (node.program, node.env) = match self {
             Self::Current => (None, Vec::new()),
-            Self::Held(level) => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", level.to_string())]),
+            Self::Capped(level) => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", level.to_string())]),
             Self::Released(kvd) => (Some(kvd.to_owned()), Vec::new()),
         };
     }
 
     fn level(self) -> u64 {
         match self {
-            Self::Current => NEWEST,
-            Self::Held(level) => level,
+            Self::Current => NEWEST_LEVEL,
+            Self::Capped(level) => level,
             Self::Released(_) => released_level(),
         }
     }
@@ -211,21 +216,23 @@ impl Build<'_> {
     }
 }
 
-fn data(cluster: &Cluster, via: usize, args: &[&str]) -> Value {
-    json(&ok(cluster.kvctl_via(via, &[args, &["-o", "json"]].concat())))["data"].take()
+fn json_data(cluster: &Cluster, via: usize, args: &[&str]) -> Value {
+    json(&run_ok(cluster.kvctl_via(via, &[args, &["-o", "json"]].concat())))["data"].take()
 }
 
 fn cluster_level(cluster: &Cluster, via: usize) -> Option<u64> {
-    data(cluster, via, &["version"])["protocol_level"].as_u64()
+    json_data(cluster, via, &["version"])["protocol_level"].as_u64()
 }
 
 fn wait_for_activation(cluster: &Cluster, via: usize) {
-    eventually("the protocol level to be activated", || (cluster_level(cluster, via) == Some(NEWEST)).then_some(()));
+    eventually("the protocol level to be activated", || {
+        (cluster_level(cluster, via) == Some(NEWEST_LEVEL)).then_some(())
+    });
 }
 
 fn wait_for_member_levels(cluster: &Cluster, via: usize, expected: &[u64]) {
     eventually(&format!("n{} to see levels {expected:?}", via + 1), || {
-        let nodes = data(cluster, via, &["nodes", "list"]);
+        let nodes = json_data(cluster, via, &["nodes", "list"]);
         let levels = nodes.as_array()?.iter().map(|node| node["protocol_level"].as_u64());
         (levels.collect::<Option<Vec<_>>>()? == expected).then_some(())
     });
@@ -233,7 +240,7 @@ fn wait_for_member_levels(cluster: &Cluster, via: usize, expected: &[u64]) {
 
 fn assert_refused(kvctl: Kvctl, reason: &str) {
     let output = run(kvctl);
-    exits(&output, 8);
+    assert_exit_code(&output, 8);
     assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
 }
 
@@ -243,23 +250,23 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     let (all, old) = (["n1", "n2", "n3"], older.level());
     Build::Current.restart(&mut cluster.nodes[0]);
     Build::Current.restart(&mut cluster.nodes[2]);
-    wait_for_member_levels(&cluster, 0, &[NEWEST, old, NEWEST]);
+    wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL, old, NEWEST_LEVEL]);
     (0..3).for_each(|via| cluster.wait_until_up(via, &all));
 
     // A mixed cluster serves everything that level 2 does.
-    ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode", "linearizable"]));
-    ok(cluster.kvctl(&["put", "session", "v", "--ttl", "1h"]));
-    (0..3).for_each(|via| drop(ok(cluster.kvctl_via(via, &["incr", "n", "-k", "counts"]))));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["put", "session", "v", "--ttl", "1h"]));
+    (0..3).for_each(|via| drop(run_ok(cluster.kvctl_via(via, &["incr", "n", "-k", "counts"]))));
 
     // A node that was rolled back blocks activation again, even while it is down.
     older.restart(&mut cluster.nodes[0]);
-    wait_for_member_levels(&cluster, 2, &[old, old, NEWEST]);
+    wait_for_member_levels(&cluster, 2, &[old, old, NEWEST_LEVEL]);
     cluster.wait_until_up(0, &all);
-    assert_eq!(text(&ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
+    assert_eq!(text(&run_ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
     assert!(cluster.nodes[0].stop().success());
     Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
-        wait_for_member_levels(&cluster, via, &[old, NEWEST, NEWEST]);
+        wait_for_member_levels(&cluster, via, &[old, NEWEST_LEVEL, NEWEST_LEVEL]);
         assert_eq!(cluster_level(&cluster, via), Some(old));
     }
 
@@ -268,17 +275,17 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     Build::Current.install(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
     [0, 2].into_iter().for_each(|via| wait_for_activation(&cluster, via));
-    wait_for_member_levels(&cluster, 0, &[NEWEST; 3]);
+    wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL; 3]);
 
     // That member's directory still opens with the older build, but its peers reject it.
     older.install(&mut cluster.nodes[1]);
     cluster.nodes[1].start();
     eventually("n1 to reject n2", || {
-        let n2 = data(&cluster, 0, &["nodes", "show", "n2"]);
+        let n2 = json_data(&cluster, 0, &["nodes", "show", "n2"]);
         (n2["why"].as_str()?.contains("n2 must be upgraded") && n2["state"] != "up").then_some(())
     });
-    exits(&run(cluster.kvctl_via(1, &["get", "n", "-k", "counts"])), 5);
-    assert_eq!(cluster_level(&cluster, 0), Some(NEWEST));
+    assert_exit_code(&run(cluster.kvctl_via(1, &["get", "n", "-k", "counts"])), 5);
+    assert_eq!(cluster_level(&cluster, 0), Some(NEWEST_LEVEL));
 
     // An older build can neither join nor replace a member.
     let n4 = older.start_blank(&mut cluster, "n4");
@@ -289,34 +296,38 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     Build::Current.restart(&mut cluster.nodes[1]);
     cluster.wait_until_up(1, &all);
     wait_for_activation(&cluster, 1);
-    assert_eq!(text(&ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
+    assert_eq!(text(&run_ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
 
     // The older build refuses to open a directory with a newer active level, and leaves it intact.
-    wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
+    wait_for_member_levels(&cluster, 2, &[NEWEST_LEVEL; 3]);
     assert!(cluster.nodes[2].stop().success());
     older.install(&mut cluster.nodes[2]);
     assert!(!cluster.nodes[2].try_start());
     let log = cluster.nodes[2].log();
     let has_reason = match older {
         Build::Released(_) => rejects_format(&log, 6),
-        Build::Current | Build::Held(_) => log.contains("an active level cannot be lowered"),
+        Build::Current | Build::Capped(_) => log.contains("an active level cannot be lowered"),
     };
     assert!(has_reason, "{log}");
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     Build::Current.install(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
-    assert_eq!(cluster_level(&cluster, 2), Some(NEWEST), "the level must be persisted locally");
-    wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
+    assert_eq!(
+        cluster_level(&cluster, 2),
+        Some(NEWEST_LEVEL),
+        "the level must be persisted locally"
+    );
+    wait_for_member_levels(&cluster, 2, &[NEWEST_LEVEL; 3]);
 }
 
 #[test]
-fn a_level_becomes_active_once_no_member_is_held_below_it() {
-    upgrade_with_rollbacks(Build::Held(2));
+fn protocol_level_activates_once_every_member_supports_it() {
+    upgrade_with_rollbacks(Build::Capped(2));
 }
 
 #[test]
-fn an_active_level_is_followed_by_the_next() {
-    upgrade_with_rollbacks(Build::Held(3));
+fn cluster_upgrades_from_an_activated_level_to_the_next() {
+    upgrade_with_rollbacks(Build::Capped(3));
 }
 
 #[test(needs(OLD_RELEASE))]
@@ -327,7 +338,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     }
     // Level 1 cannot decode what level 2 added.
     let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
-    Build::Held(2).restart(&mut cluster.nodes[0]);
+    Build::Capped(2).restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
     eventually("level 1", || (cluster_level(&cluster, 0) == Some(1)).then_some(()));
     let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
@@ -347,40 +358,44 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     let n1 = format!("n1={}", n1.address);
     cluster.wait_until_up(1, &["n2", "n3"]);
     let replace = ["nodes", "replace", "n1", "--dead", "--with", &n1, "--force=data-loss", "--yes"];
-    ok(cluster.kvctl_via(1, &replace));
-    ok(cluster.kvctl(&["put", "back", "again", "--w", "3"]));
+    run_ok(cluster.kvctl_via(1, &replace));
+    run_ok(cluster.kvctl(&["put", "back", "again", "--w", "3"]));
 
-    Build::Held(2).restart(&mut cluster.nodes[0]);
+    Build::Capped(2).restart(&mut cluster.nodes[0]);
     cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
     eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    gated.into_iter().for_each(|args| drop(ok(cluster.kvctl_via(0, args))));
+    gated.into_iter().for_each(|args| drop(run_ok(cluster.kvctl_via(0, args))));
 }
 
 #[test]
 fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
     let mut cluster = Cluster::start(3);
-    (0..3).for_each(|via| assert_eq!(cluster_level(&cluster, via), Some(NEWEST)));
+    (0..3).for_each(|via| assert_eq!(cluster_level(&cluster, via), Some(NEWEST_LEVEL)));
     let n4 = Build::Current.start_blank(&mut cluster, "n4");
-    ok(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]));
-    assert_eq!(cluster_level(&cluster, 3), Some(NEWEST));
+    run_ok(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]));
+    assert_eq!(cluster_level(&cluster, 3), Some(NEWEST_LEVEL));
     for node in &cluster.nodes {
-        assert!(!node.log().contains("activated protocol level"), "{} did not start at the newest level", node.name);
+        assert!(
+            !node.log().contains("activated protocol level"),
+            "{} did not start at the newest level",
+            node.name
+        );
     }
-    wait_for_member_levels(&cluster, 0, &[NEWEST; 4]);
-    let wide = text(&ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
+    wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL; 4]);
+    let wide = text(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
     assert!(wide.contains("PROTOCOL") && wide.contains(proto::build::VERSION), "{wide}");
 }
 
 #[test]
 fn removing_the_last_older_member_activates_the_level() {
     let mut cluster = Cluster::blank(3);
-    let n4 = Build::Held(2).start_blank(&mut cluster, "n4");
+    let n4 = Build::Capped(2).start_blank(&mut cluster, "n4");
     let mut cluster = cluster.init();
     assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is capped at level 2");
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
+    run_ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
     (0..3).for_each(|via| wait_for_activation(&cluster, via));
 }
 
@@ -388,7 +403,8 @@ fn removing_the_last_older_member_activates_the_level() {
 fn every_program_reports_its_protocol_level() {
     for program in ["kvd", "kvctl", "kvtop"] {
         let output = Command::new(binary(program)).arg("--version").output().unwrap();
-        let expected = format!("{program} {} (protocol level {NEWEST}", proto::build::VERSION);
+        let expected =
+            format!("{program} {} (protocol level {NEWEST_LEVEL}", proto::build::VERSION);
         assert!(text(&output.stdout).starts_with(&expected), "{}", text(&output.stdout));
     }
 }
@@ -400,22 +416,27 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let path = format!("/v1/kv/{path}");
-        let answer = ask(&cluster.nodes[via].address, (method, &path), headers, body);
+        let answer = send_request(&cluster.nodes[via].address, (method, &path), headers, body);
         assert!(answer.status < 300, "{method} {path}: {} {}", answer.status, text(&answer.body));
         answer
     };
     // Reading all replicas makes the sums exact, also for builds whose add does not read.
     let add = |cluster: &Cluster, via, key: &str, by: &str| {
         run(cluster.kvctl_via(via, &["get", key, "--r", "3"]));
-        text(&ok(cluster.kvctl_via(via, &["incr", key, "--by", by]))).trim().parse::<u64>().unwrap()
+        text(&run_ok(cluster.kvctl_via(via, &["incr", key, "--by", by])))
+            .trim()
+            .parse::<u64>()
+            .unwrap()
     };
     let converges = |cluster: &Cluster, key, sum| {
         for via in 0..3 {
-            eventually("the counter to converge", || (add(cluster, via, key, "0") == sum).then_some(()));
+            eventually("the counter to converge", || {
+                (add(cluster, via, key, "0") == sum).then_some(())
+            });
         }
     };
-    ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
-    ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
     (0..3).for_each(|via| _ = ["busy", "idle"].map(|key| add(&cluster, via, key, "10")));
     let sessions = ["default/session", "newest/session"];
     for path in sessions {
@@ -431,7 +452,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
         };
         let first = request(&cluster, 0, "PUT", &path, &[]).header("kvd-context").to_owned();
         let context = (0..200).fold(first, put);
-        assert!(matches!(older, Build::Held(_)) || context.len() > 4000, "{}", context.len());
+        assert!(matches!(older, Build::Capped(_)) || context.len() > 4000, "{}", context.len());
         (path, context)
     });
 
@@ -449,7 +470,8 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
                 let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
                 assert_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
                 let path = format!("/v1/kv/{keyspace}/gated?add=1");
-                let refused = ask(&cluster.nodes[0].address, ("POST", &path), &with_ttl, b"");
+                let refused =
+                    send_request(&cluster.nodes[0].address, ("POST", &path), &with_ttl, b"");
                 assert_eq!(refused.json()["code"], "UPGRADE_REQUIRED");
             }
         }
@@ -475,10 +497,13 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
     }
 
     // The shards of a counter look like a conflict until an increment converts them.
-    exits(&run(cluster.kvctl(&["get", "idle"])), 4);
-    exits(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
+    assert_exit_code(&run(cluster.kvctl(&["get", "idle"])), 4);
+    assert_exit_code(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
     converges(&cluster, "idle", 30);
-    assert_eq!(["idle", "busy"].map(|key| text(&ok(cluster.kvctl(&["get", key])))), ["30", "42"]);
+    assert_eq!(
+        ["idle", "busy"].map(|key| text(&run_ok(cluster.kvctl(&["get", key])))),
+        ["30", "42"]
+    );
     let expiry =
         || request(&cluster, 0, "GET", "counts/n", &[]).header("kvd-expires-at-ms").to_owned();
     let before = expiry();
@@ -488,7 +513,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
 
 #[test]
 fn counters_touches_and_contexts_survive_the_activation_of_level_4() {
-    upgrade_counters_touches_and_contexts(Build::Held(3));
+    upgrade_counters_touches_and_contexts(Build::Capped(3));
 }
 
 #[test(needs(OLD_RELEASE, LEVEL_2))]
@@ -526,23 +551,24 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
             cluster.kvctl(&[&[verb, "-k", keyspace, &key], rest].concat())
         };
         for keyspace in ["registers", "newest", "default"] {
-            let get = |name| text(&ok(kvctl(keyspace, "get", name, &[])));
+            let get = |name| text(&run_ok(kvctl(keyspace, "get", name, &[])));
             assert_eq!([get("value"), get("large"), get("ttl")], ["new", &"x".repeat(3000), "v"]);
-            let shown = json(&ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
+            let shown = json(&run_ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
             assert!(shown["siblings"][0]["expires_at"].is_string(), "{shown}");
-            exits(&run(kvctl(keyspace, "get", "deleted", &[])), 3);
+            assert_exit_code(&run(kvctl(keyspace, "get", "deleted", &[])), 3);
             for name in ["value", "ttl", "deleted"] {
-                ok(kvctl(keyspace, "put", name, &["updated"]));
+                run_ok(kvctl(keyspace, "put", name, &["updated"]));
                 assert_eq!(get(name), "updated");
             }
         }
         for keyspace in ["newest", "default"] {
-            exits(&run(kvctl(keyspace, "get", "expired", &[])), 3);
+            assert_exit_code(&run(kvctl(keyspace, "get", "expired", &[])), 3);
         }
         for keyspace in ["registers", "default"] {
-            assert_eq!(text(&ok(kvctl(keyspace, "incr", "counter", &[]))).trim(), "4");
+            assert_eq!(text(&run_ok(kvctl(keyspace, "incr", "counter", &[]))).trim(), "4");
         }
-        let group = ok(cluster.kvctl(&["ls", "-k", "groups", &format!("{part}/"), "-o", "name"]));
+        let group =
+            run_ok(cluster.kvctl(&["ls", "-k", "groups", &format!("{part}/"), "-o", "name"]));
         assert_eq!(text(&group), format!("{part}/a\n{part}/b\n"));
     }
 }
@@ -550,12 +576,12 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
 // === wire compatibility ===
 
 #[test]
-fn all_that_was_released_of_the_contract_is_still_there() {
+fn released_protobuf_definitions_are_preserved() {
     let set = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
     let mut now = BTreeSet::new();
     for file in &set.file {
-        file.message_type.iter().for_each(|message| fields(&mut now, "", message));
-        file.enum_type.iter().for_each(|it| values(&mut now, "", it));
+        file.message_type.iter().for_each(|message| collect_fields(&mut now, "", message));
+        file.enum_type.iter().for_each(|it| collect_enum_values(&mut now, "", it));
         for service in &file.service {
             for method in &service.method {
                 let name = |path: &str| path.rsplit('.').next().unwrap().to_owned();
@@ -587,7 +613,7 @@ fn all_that_was_released_of_the_contract_is_still_there() {
 
 /// Collects the wire signature of each field of a message, such as `GetRequest 2 bytes`. Field
 /// names are omitted because they are not part of the wire format.
-fn fields(found: &mut BTreeSet<String>, within: &str, message: &DescriptorProto) {
+fn collect_fields(found: &mut BTreeSet<String>, within: &str, message: &DescriptorProto) {
     let name = format!("{within}{}", message.name());
     for field in &message.field {
         let kind = match field.r#type() {
@@ -603,11 +629,11 @@ fn fields(found: &mut BTreeSet<String>, within: &str, message: &DescriptorProto)
         found
             .extend((range.start()..range.end()).map(|number| format!("{name} {number} reserved")));
     }
-    message.enum_type.iter().for_each(|it| values(found, &format!("{name}."), it));
-    message.nested_type.iter().for_each(|it| fields(found, &format!("{name}."), it));
+    message.enum_type.iter().for_each(|it| collect_enum_values(found, &format!("{name}."), it));
+    message.nested_type.iter().for_each(|it| collect_fields(found, &format!("{name}."), it));
 }
 
-fn values(found: &mut BTreeSet<String>, within: &str, of: &EnumDescriptorProto) {
+fn collect_enum_values(found: &mut BTreeSet<String>, within: &str, of: &EnumDescriptorProto) {
     for value in &of.value {
         found.insert(format!("{within}{} {} {}", of.name(), value.number(), value.name()));
     }

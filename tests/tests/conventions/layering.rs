@@ -3,30 +3,36 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use tests::sources::{code, sources_under};
+use tests::sources::{production_lines, sources_under};
 
 /// The maximum number of files in a dependency cycle. A few small files may form one unit.
-const FILES_MAX: usize = 3;
+const CYCLE_FILES_MAX: usize = 3;
 
 /// A module's path within its crate, such as `["cluster", "heal"]`.
 type Module = Vec<String>;
 
 /// A dependency graph that maps each module to the modules that it uses.
-type Needs = BTreeMap<String, BTreeSet<String>>;
+type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn folders_need_each_other_in_one_direction() {
+fn module_dependencies_are_acyclic() {
     // Between crates, the compiler enforces this.
     let daemon = ["cluster", "coordinator", "core", "maintenance", "net", "runtime", "storage"]
         .map(|name| format!("kvd/crates/{name}"));
     for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
-        let needs = needs_of(&sources_under(&format!("{member}/src")), &format!("{member}/src/"));
-        assert!(needs.len() > 4, "{member}: too few modules found; the source layout may have changed");
-        for (folder, needs) in by_folder(&needs) {
-            for circle in circles(&needs) {
+        let needs = module_dependencies(
+            &sources_under(&format!("{member}/src")),
+            &format!("{member}/src/"),
+        );
+        assert!(
+            needs.len() > 4,
+            "{member}: too few modules found; the source layout may have changed"
+        );
+        for (folder, needs) in group_by_folder(&needs) {
+            for circle in find_cycles(&needs) {
                 let of_files = circle.iter().all(|it| !is_folder(member, &folder, it));
                 assert!(
-                    of_files && circle.len() <= FILES_MAX,
+                    of_files && circle.len() <= CYCLE_FILES_MAX,
                     "{member}/src/{}: dependency cycle: {circle:?}",
                     folder.join("/")
                 );
@@ -36,9 +42,9 @@ fn folders_need_each_other_in_one_direction() {
 }
 
 #[test]
-fn what_a_file_needs_is_found_however_it_is_written() {
+fn dependencies_are_found_in_every_path_syntax() {
     let file = |path: &str, text: &str| (format!("src/{path}.rs"), text.to_owned());
-    let needs = needs_of(
+    let needs = module_dependencies(
         &[
             file("main", "mod a; mod b;"),
             file("a/mod", "mod one;\npub struct A;\nuse crate::{b::{self, B}, c::C as D};"),
@@ -57,22 +63,26 @@ fn what_a_file_needs_is_found_however_it_is_written() {
         (from.to_owned(), to.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     });
     assert_eq!(found, expected);
-    let top =
-        &by_folder(&needs_of(&[file("a/x", "crate::b::f()"), file("b", "crate::a::x")], "src/"))
-            [&Vec::new()];
-    assert_eq!(circles(top), [vec!["a".to_owned(), "b".to_owned()]]);
+    let top = &group_by_folder(&module_dependencies(
+        &[file("a/x", "crate::b::f()"), file("b", "crate::a::x")],
+        "src/",
+    ))[&Vec::new()];
+    assert_eq!(find_cycles(top), [vec!["a".to_owned(), "b".to_owned()]]);
 }
 
 /// Returns the modules that each module refers to, excluding test code.
-fn needs_of(files: &[(String, String)], src: &str) -> BTreeMap<Module, BTreeSet<Module>> {
+fn module_dependencies(
+    files: &[(String, String)],
+    src: &str,
+) -> BTreeMap<Module, BTreeSet<Module>> {
     let modules: BTreeMap<Module, &String> = files
         .iter()
-        .map(|(path, text)| (module_of(path.strip_prefix(src).unwrap()), text))
+        .map(|(path, text)| (module_path(path.strip_prefix(src).unwrap()), text))
         .filter(|(module, _)| !module.iter().any(|part| part == "tests"))
         .collect();
     let mut needs = BTreeMap::new();
     for (module, text) in &modules {
-        let text: Vec<&str> = code(text).into_iter().map(|(_, line)| line).collect();
+        let text: Vec<&str> = production_lines(text).into_iter().map(|(_, line)| line).collect();
         let named = paths(&text.join("\n")).into_iter().map(|path| {
             let mut at = if path[0] == "crate" { Vec::new() } else { module.clone() };
             for part in path {
@@ -93,7 +103,7 @@ fn needs_of(files: &[(String, String)], src: &str) -> BTreeMap<Module, BTreeSet<
     needs
 }
 
-fn module_of(path: &str) -> Module {
+fn module_path(path: &str) -> Module {
     let mut parts: Module = path.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
     if matches!(parts.last().unwrap().as_str(), "mod" | "lib" | "main") {
         parts.pop();
@@ -107,14 +117,14 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     for (at, _) in text.match_indices("crate::").chain(text.match_indices("super::")) {
         let goes_on = text[..at].ends_with(|c: char| c.is_alphanumeric() || "_:$".contains(c));
         if !goes_on {
-            found.extend(branches(&mut &text[at..]));
+            found.extend(expand_use_tree(&mut &text[at..]));
         }
     }
     found
 }
 
 /// Expands a use tree such as `a::{b, c::{d, e}}` into its paths, and advances `text` past it.
-fn branches(text: &mut &str) -> Vec<Vec<String>> {
+fn expand_use_tree(text: &mut &str) -> Vec<Vec<String>> {
     *text = text.trim_start();
     if let Some(list) = text.strip_prefix('{') {
         *text = list;
@@ -125,7 +135,7 @@ fn branches(text: &mut &str) -> Vec<Vec<String>> {
                 *text = rest;
                 return found;
             }
-            found.extend(branches(text));
+            found.extend(expand_use_tree(text));
             let end = text.find([',', '}']).unwrap(); // skips `as NAME`
             *text = &text[end..];
         }
@@ -136,7 +146,7 @@ fn branches(text: &mut &str) -> Vec<Vec<String>> {
     let deeper = match rest.strip_prefix("::") {
         Some(rest) if rest.starts_with(|c: char| c.is_alphanumeric() || "_{".contains(c)) => {
             *text = rest;
-            branches(text)
+            expand_use_tree(text)
         }
         _ => vec![Vec::new()],
     };
@@ -145,8 +155,10 @@ fn branches(text: &mut &str) -> Vec<Vec<String>> {
 
 /// Returns, for each directory, the dependency graph between its direct children, including
 /// everything nested in them.
-fn by_folder(needs: &BTreeMap<Module, BTreeSet<Module>>) -> BTreeMap<Module, Needs> {
-    let mut folders: BTreeMap<Module, Needs> = BTreeMap::new();
+fn group_by_folder(
+    needs: &BTreeMap<Module, BTreeSet<Module>>,
+) -> BTreeMap<Module, DependencyGraph> {
+    let mut folders: BTreeMap<Module, DependencyGraph> = BTreeMap::new();
     for (from, to) in needs.iter().flat_map(|(from, to)| to.iter().map(move |to| (from, to))) {
         let shared = from.iter().zip(to).take_while(|(one, other)| one == other).count();
         let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) else { continue };
@@ -157,7 +169,7 @@ fn by_folder(needs: &BTreeMap<Module, BTreeSet<Module>>) -> BTreeMap<Module, Nee
 }
 
 /// Returns the dependency cycles: groups in which every member transitively depends on every other.
-fn circles(needs: &Needs) -> Vec<Vec<String>> {
+fn find_cycles(needs: &DependencyGraph) -> Vec<Vec<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
         while let Some(it) = next.pop() {

@@ -8,30 +8,30 @@ use std::path::Path;
 use std::process::Command;
 use tests::process::binary;
 use tests::readme;
-use tests::sources::{code, files, read, root, sources, sources_under};
+use tests::sources::{files, production_lines, read, root, sources, sources_under};
 
 /// The attribute that makes Clippy reject clocks, randomness and I/O in a file.
 const PURITY_LINE: &str = "#![deny(clippy::disallowed_methods, clippy::disallowed_types)]";
 
 #[test]
-fn every_source_file_says_what_it_is() {
+fn every_source_file_has_a_module_comment() {
     let silent = sources().into_iter().filter(|(_, text)| {
         let first = text.lines().find(|line| !line.trim().is_empty());
         !first.is_some_and(|line| line.starts_with("//!"))
     });
-    none("does not begin with `//!`", silent.map(|(path, _)| path));
+    assert_none("does not begin with `//!`", silent.map(|(path, _)| path));
 }
 
 #[test]
-fn no_file_is_named_for_nothing() {
-    const NOTHING: [&str; 8] =
+fn no_file_has_a_generic_name() {
+    const GENERIC_NAMES: [&str; 8] =
         ["util", "utils", "common", "helper", "helpers", "types", "misc", "shared"];
     let named = sources().into_iter().filter_map(|(path, _)| {
         let without_ending = path.trim_end_matches(".rs");
-        let nothing = without_ending.split('/').any(|part| NOTHING.contains(&part));
+        let nothing = without_ending.split('/').any(|part| GENERIC_NAMES.contains(&part));
         nothing.then_some(path)
     });
-    none("files with a generic name", named);
+    assert_none("files with a generic name", named);
 }
 
 /// Clippy does the checking, and the core cannot use an async runtime because it depends on none.
@@ -43,15 +43,15 @@ fn pure_code_denies_the_purity_lints() {
 }
 
 #[test]
-fn one_file_of_the_daemon_reads_time_and_chance() {
+fn only_the_clock_module_reads_time_and_randomness() {
     let mut daemon = sources_under("kvd");
     daemon.retain(|(path, _)| path.contains("/src/") && path != "kvd/crates/runtime/src/clock.rs");
     let readings = ["Instant::now", "SystemTime::now", "getrandom"];
-    none("direct uses of the clock or randomness", with_any(&daemon, &readings));
+    assert_none("direct uses of the clock or randomness", find_words(&daemon, &readings));
 }
 
 #[test]
-fn nothing_is_left_to_be_finished() {
+fn no_unfinished_code_markers_remain() {
     // Each marker is split in two, so that this file does not match itself.
     let unfinished = [
         concat!("to", "do!("),
@@ -64,7 +64,7 @@ fn nothing_is_left_to_be_finished() {
         let left = lines.filter(|(_, line)| unfinished.iter().any(|word| line.contains(word)));
         left.map(|(at, line)| format!("{path}:{}: {}", at + 1, line.trim())).collect::<Vec<_>>()
     });
-    none("leftover markers of unfinished work", found);
+    assert_none("leftover markers of unfinished work", found);
 }
 
 #[test]
@@ -88,22 +88,25 @@ fn every_invariant_names_a_test_that_exists() {
             }
         }
     }
-    none("invariants without a valid guard test", wrong);
+    assert_none("invariants without a valid guard test", wrong);
 }
 
 #[test]
-fn the_limits_are_those_of_the_code() {
+fn documented_limits_match_the_code() {
     let text = read("docs/limits.md");
     let rows = text.lines().filter(|line| line.starts_with('|') && line.contains(".rs::"));
     let mut wrong = Vec::new();
     let mut compared = 0;
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        let [_, what, limit, _, places, _] = cells[..] else { panic!("expected four columns: {row}") };
-        let said = numbers_with_units(limit);
-        let of_the_code: Vec<f64> = code_spans(places).into_iter().flat_map(values_of).collect();
-        compared += said.len();
-        if said != of_the_code {
+        let [_, what, limit, _, places, _] = cells[..] else {
+            panic!("expected four columns: {row}")
+        };
+        let stated = numbers_with_units(limit);
+        let of_the_code: Vec<f64> =
+            code_spans(places).into_iter().flat_map(constant_values).collect();
+        compared += stated.len();
+        if stated != of_the_code {
             wrong.push(format!("{what}: documented as {limit}, but {places} is {of_the_code:?}"));
         }
     }
@@ -112,31 +115,33 @@ fn the_limits_are_those_of_the_code() {
     for row in read("docs/operating.md").lines().filter(|line| line.starts_with("| `--")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, flag, _, key, default, _] = cells[..] else { continue };
-        let of_the_code = values_of(&format!("config.rs::{}", key.trim_matches('`')));
+        let of_the_code = constant_values(&format!("config.rs::{}", key.trim_matches('`')));
         let unit =
             if key.ends_with("_mib`") || key.contains("_mib_") { 1024.0 * 1024.0 } else { 1.0 };
-        let said = numbers_with_units(default).first().map(|number| number * unit);
-        if of_the_code.first().is_some_and(|value| Some(*value) != said) {
-            wrong.push(format!("{flag}: documented as {default}, but kvd/src/config.rs has {of_the_code:?}"));
+        let stated = numbers_with_units(default).first().map(|number| number * unit);
+        if of_the_code.first().is_some_and(|value| Some(*value) != stated) {
+            wrong.push(format!(
+                "{flag}: documented as {default}, but kvd/src/config.rs has {of_the_code:?}"
+            ));
         }
     }
-    none("limits that differ from the code (in ms or bytes)", wrong);
+    assert_none("limits that differ from the code (in ms or bytes)", wrong);
 }
 
 #[test]
-fn every_alarm_has_an_entry() {
+fn every_alert_is_documented() {
     let (rules, manual) = (read("kvd/packaging/monitoring/alerts.yml"), read("docs/operating.md"));
     let alarms = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let entries: Vec<&str> = manual.lines().filter(|line| line.starts_with("| `")).collect();
     let named = |alarm: &str| entries.iter().any(|entry| entry.contains(&format!("`{alarm}`")));
-    none("is not in docs/operating.md", alarms.filter(|it| !named(it)).map(str::to_owned));
+    assert_none("is not in docs/operating.md", alarms.filter(|it| !named(it)).map(str::to_owned));
 }
 
 #[test]
 fn commands_in_the_docs_are_run_or_at_least_parsed() {
     // These pages give command synopses in `text` blocks. `documented_commands.rs` checks their
     // examples, which have a prompt.
-    const OF_GRAMMAR: [&str; 2] = ["docs/kvctl.md", "docs/kvtop.md"];
+    const SYNOPSIS_PAGES: [&str; 2] = ["docs/kvctl.md", "docs/kvtop.md"];
     const PROGRAMS: [&str; 5] = ["$ ", "cargo ", "kvctl ", "kvd ", "kvtop "];
     let mut wrong = Vec::new();
     for path in files("", "md") {
@@ -150,18 +155,18 @@ fn commands_in_the_docs_are_run_or_at_least_parsed() {
                     let parsed = Command::new("bash").args(["-n", "-c", &script]).output().unwrap();
                     let error = String::from_utf8_lossy(&parsed.stderr);
                     wrong.extend((!parsed.status.success()).then(|| format!("{path}: {error}")));
-                    wrong.extend(lines.iter().flat_map(|line| missing_of_cargo(&path, line)));
+                    wrong.extend(lines.iter().flat_map(|line| missing_cargo_targets(&path, line)));
                 }
-                _ if OF_GRAMMAR.contains(&path.as_str()) => {}
+                _ if SYNOPSIS_PAGES.contains(&path.as_str()) => {}
                 _ => wrong.extend(lines.iter().find(is_command).map(|it| format!("{path}: {it}"))),
             }
         }
     }
-    none("commands that are not checked or do not parse", wrong);
+    assert_none("commands that are not checked or do not parse", wrong);
 }
 
 #[test]
-fn every_link_of_the_docs_leads_somewhere() {
+fn docs_have_no_broken_links() {
     let mut broken = Vec::new();
     for path in files("", "md") {
         let here = root().join(&path);
@@ -178,11 +183,11 @@ fn every_link_of_the_docs_leads_somewhere() {
             }
         }
     }
-    none("broken links", broken);
+    assert_none("broken links", broken);
 }
 
 #[test]
-fn operating_names_every_flag_of_kvd_and_no_other() {
+fn documented_kvd_flags_match_the_help() {
     let help: BTreeSet<String> = [&["--help"][..], &["dev", "--help"], &["certs", "dev", "--help"]]
         .into_iter()
         .flat_map(|args| {
@@ -195,10 +200,13 @@ fn operating_names_every_flag_of_kvd_and_no_other() {
         .collect();
     let text = read("docs/operating.md");
     let named: BTreeSet<String> =
-        code_spans(&text).into_iter().flat_map(flags_of_kvd).map(str::to_owned).collect();
-    none("is in docs/operating.md, and kvd has no such flag", named.difference(&help).cloned());
+        code_spans(&text).into_iter().flat_map(kvd_flags).map(str::to_owned).collect();
+    assert_none(
+        "is in docs/operating.md, and kvd has no such flag",
+        named.difference(&help).cloned(),
+    );
     let own = ["--help", "--version"];
-    none(
+    assert_none(
         "is a flag of kvd that docs/operating.md does not name",
         help.difference(&named).filter(|name| !own.contains(&name.as_str())).cloned(),
     );
@@ -207,10 +215,10 @@ fn operating_names_every_flag_of_kvd_and_no_other() {
 }
 
 /// Returns the locations of any of `words` in code, excluding comments and tests.
-fn with_any(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
+fn find_words(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, text) in sources {
-        for (at, line) in code(text) {
+        for (at, line) in production_lines(text) {
             if let Some(word) = words.iter().find(|word| line.contains(*word)) {
                 found.push(format!("{path}:{at}: `{word}` in `{}`", line.trim()));
             }
@@ -294,7 +302,7 @@ fn has_heading(file: &Path, name: &str) -> bool {
 
 /// Returns the `kvd` flags in a code span: those after the word `kvd`, and those that appear
 /// without a command.
-fn flags_of_kvd(code: &str) -> Vec<&str> {
+fn kvd_flags(code: &str) -> Vec<&str> {
     let mut program = "kvd";
     let mut flags = Vec::new();
     for (at, word) in code.split_whitespace().enumerate() {
@@ -319,7 +327,7 @@ fn flag(word: &str) -> Option<&str> {
 
 /// Returns the packages and targets that a cargo command refers to, such as `--test vote`, but that
 /// do not exist in the workspace.
-fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
+fn missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
     let mut manifests = files("", "toml");
@@ -354,12 +362,12 @@ fn numbers_with_units(text: &str) -> Vec<f64> {
         let Ok(number) = number.parse::<f64>() else { continue };
         let unit =
             words.peek().map_or("", |unit| unit.trim_end_matches(|c: char| !c.is_alphabetic()));
-        numbers.push(number * unit_of(unit).unwrap_or(1.0));
+        numbers.push(number * unit_factor(unit).unwrap_or(1.0));
     }
     numbers
 }
 
-fn unit_of(name: &str) -> Option<f64> {
+fn unit_factor(name: &str) -> Option<f64> {
     Some(match name {
         "ms" | "bytes" => 1.0,
         "s" => 1e3,
@@ -374,7 +382,7 @@ fn unit_of(name: &str) -> Option<f64> {
 
 /// Returns every value of `FILE.rs::NAME` in the code, in order: that of a constant, a field or a
 /// flag's default. FILE is resolved against `kvd/src`, `kvd/crates` and the workspace root.
-fn values_of(place: &str) -> Vec<f64> {
+fn constant_values(place: &str) -> Vec<f64> {
     let (file, name) =
         place.split_once("::").unwrap_or_else(|| panic!("{place} names no constant"));
     let below = ["kvd/src", "kvd/crates"].map(|folder| format!("{folder}/{file}"));
@@ -400,13 +408,13 @@ fn values_of(place: &str) -> Vec<f64> {
             name if name.contains("kib") => 1024.0,
             _ => 1.0,
         };
-        Some(value(written)? * unit)
+        Some(evaluate(written)? * unit)
     });
     values.collect()
 }
 
 /// Evaluates a constant expression: a product, a power of two, or a duration of either.
-fn value(written: &str) -> Option<f64> {
+fn evaluate(written: &str) -> Option<f64> {
     let factor = if written.contains("from_secs(") { 1e3 } else { 1.0 };
     let inner = written.rsplit('(').find(|part| part.starts_with(|c: char| c.is_ascii_digit()))?;
     let inner = inner.split([')', ',']).next()?.replace('_', "");
@@ -419,7 +427,7 @@ fn value(written: &str) -> Option<f64> {
 }
 
 /// Fails the test with a list of all offenders, if there are any.
-fn none(what: &str, offenders: impl IntoIterator<Item = String>) {
+fn assert_none(what: &str, offenders: impl IntoIterator<Item = String>) {
     let offenders: Vec<String> = offenders.into_iter().collect();
     assert!(offenders.is_empty(), "{what}:\n  {}", offenders.join("\n  "));
 }

@@ -5,15 +5,15 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use tests::process::{binary, text};
-use tests::requirements::{Requirement, Unmet, root, tools};
+use tests::requirements::{Requirement, UnmetRequirement, require_root, require_tools};
 
 /// The `unshare` options that isolate the test from the machine. Every process started inside exits
 /// with it.
-const APART: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--"];
+const UNSHARE_OPTIONS: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--"];
 
 /// A script that mounts the overlay and runs its third argument inside it. The second argument is
 /// the directory of the packages.
-const WITHIN: &str = r#"
+const OVERLAY_SCRIPT: &str = r#"
 set -e
 root=$1/root
 mount -t tmpfs none "$1"
@@ -28,7 +28,7 @@ exec chroot "$root" bash -exc "$3"
 "#;
 
 /// A script that follows an administrator's steps, and starts kvd as the systemd unit specifies.
-const LIFE: &str = r#"
+const LIFECYCLE_SCRIPT: &str = r#"
 cd /
 unset CI RUST_BACKTRACE ${!KVD_*} ${!KVCTL_*}
 unit=/usr/lib/systemd/system/kvd.service
@@ -70,8 +70,8 @@ rm -r /var/lib/kvd && deluser --system kvd
 const INSTALLATION: Requirement = Requirement {
     name: "an overlay of the root file system",
     probe: || {
-        root()?;
-        tools(&["dpkg-deb", "objdump", "adduser", "unshare", "ip"])?;
+        require_root()?;
+        require_tools(&["dpkg-deb", "objdump", "adduser", "unshare", "ip"])?;
         let empty = tempfile::tempdir().unwrap();
         let output = run_isolated("true", empty.path());
         if output.status.success() {
@@ -81,19 +81,22 @@ const INSTALLATION: Requirement = Requirement {
         let is_refused =
             ["ermission", "not permitted", "overlay"].iter().any(|it| error.contains(it));
         assert!(is_refused, "{error}");
-        Err(Unmet::because(error))
+        Err(UnmetRequirement::new(error))
     },
 };
 
 fn run_isolated(script: &str, packages: &Path) -> Output {
     let mount_point = tempfile::tempdir().unwrap();
     let mut unshare = Command::new("unshare");
-    unshare.args(APART).args(["bash", "-c", WITHIN, "bash"]).args([mount_point.path(), packages]);
+    unshare
+        .args(UNSHARE_OPTIONS)
+        .args(["bash", "-c", OVERLAY_SCRIPT, "bash"])
+        .args([mount_point.path(), packages]);
     unshare.arg(script).stdin(Stdio::null()).output().unwrap()
 }
 
 #[test(long, needs(INSTALLATION))]
-fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
+fn data_survives_package_install_upgrade_and_removal() {
     let dir = tempfile::tempdir().unwrap();
     let packages = dir.path().join("packages");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvd/packaging/debian/build");
@@ -105,6 +108,6 @@ fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
     let built = built.unwrap();
     assert!(built.status.success(), "{}", text(&built.stderr));
 
-    let output = run_isolated(LIFE, &packages);
+    let output = run_isolated(LIFECYCLE_SCRIPT, &packages);
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

@@ -9,12 +9,12 @@ use tests::requirements::{CURL, Requirement, optional_tool, python};
 use tests::{eventually, readme};
 
 /// A running `kvd dev` process. Dropping it sends SIGINT, which also stops its nodes.
-struct Dev {
+struct DevCluster {
     child: Child,
     log: PathBuf,
 }
 
-impl Dev {
+impl DevCluster {
     fn start(dir: &Path, args: &[&str]) -> Self {
         let log = dir.join("dev.log");
         let child = Command::new(binary("kvd"))
@@ -45,7 +45,7 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if self.child.try_wait().is_ok_and(|ended| ended.is_none()) {
             self.interrupt();
@@ -57,9 +57,9 @@ impl Drop for Dev {
 }
 
 /// A guard that stops the nodes that documented commands start manually in this directory.
-struct ByHand(PathBuf);
+struct ManualNodes(PathBuf);
 
-impl Drop for ByHand {
+impl Drop for ManualNodes {
     fn drop(&mut self) {
         for name in ["n2", "n4"] {
             let pid = fs::read_to_string(self.0.join(name).join("LOCK")).ok();
@@ -94,7 +94,7 @@ fn shell(dir: &Path, port: &str, command: &str) -> String {
 }
 
 /// The pages whose commands are run, each against its own `kvd dev --nodes 3` cluster.
-const RUN: [&str; 5] =
+const EXECUTED_PAGES: [&str; 5] =
     ["README.md", "docs/applications.md", "docs/backups.md", "docs/operating.md", "docs/tour.md"];
 
 fn root() -> &'static Path {
@@ -106,18 +106,18 @@ fn page(path: &str) -> String {
 }
 
 #[test(needs(CURL))]
-fn every_command_of_the_readme_prints_what_it_says() {
-    run("README.md");
+fn readme_commands_print_the_documented_output() {
+    run_page("README.md");
 }
 
 #[test(needs(CURL))]
-fn every_command_for_applications_prints_what_it_says() {
-    run("docs/applications.md");
+fn application_guide_commands_print_the_documented_output() {
+    run_page("docs/applications.md");
 }
 
 /// Returns a program's expected output, which is given in a comment after each print call:
 /// `print(x)  # expected`.
-fn says(program: &[&str], print: &str, comment: &str) -> Vec<String> {
+fn expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     let lines = program.iter().filter(|line| line.trim_start().starts_with(print));
     lines.map(|line| line.rsplit_once(comment).unwrap().1.to_owned()).collect()
 }
@@ -126,17 +126,17 @@ const NODE_JS: Requirement = Requirement { name: "Node.js", probe: || optional_t
 const GO: Requirement = Requirement { name: "Go", probe: || optional_tool("go") };
 
 #[test(needs(PYTHON))]
-fn the_python_programs_print_what_they_say() {
+fn python_examples_print_the_documented_output() {
     run_programs("python", "it.py", &[&python()], ("print(", "# "));
 }
 
 #[test(needs(NODE_JS))]
-fn the_javascript_program_prints_what_it_says() {
+fn javascript_example_prints_the_documented_output() {
     run_programs("javascript", "it.js", &["node"], ("console.log(", "// "));
 }
 
 #[test(needs(GO))]
-fn the_go_program_prints_what_it_says() {
+fn go_example_prints_the_documented_output() {
     run_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
 }
 
@@ -145,7 +145,7 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
     let text = page("docs/applications.md");
     let dir = tempfile::tempdir().unwrap();
     let port = base_port();
-    let _dev = Dev::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
+    let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
     for keyspace in text.lines().filter_map(|line| line.strip_prefix("$ kvctl keyspaces create ")) {
         shell(dir.path(), &port, &format!("kvctl keyspaces create {keyspace}"));
     }
@@ -169,8 +169,8 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
             let output = output.unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
             let error = String::from_utf8_lossy(&output.stderr);
-            let said = says(&program, print, comment);
-            assert_eq!(printed.lines().collect::<Vec<_>>(), said, "{error}");
+            let expected = expected_output(&program, print, comment);
+            assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
             ran += 1;
             match node_to_die.filter(|_| program.contains(&"from kvd import ask, change, read")) {
                 Some(node) => {
@@ -184,32 +184,32 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
 }
 
 #[test]
-fn every_command_of_the_tour_prints_what_it_says() {
-    run("docs/tour.md");
+fn tour_commands_print_the_documented_output() {
+    run_page("docs/tour.md");
 }
 
 #[test]
-fn every_command_that_operators_can_try_prints_what_it_says() {
-    run("docs/operating.md");
+fn operations_commands_print_the_documented_output() {
+    run_page("docs/operating.md");
 }
 
 #[test]
-fn the_backup_example_prints_what_it_says() {
-    run("docs/backups.md");
+fn backup_commands_print_the_documented_output() {
+    run_page("docs/backups.md");
 }
 
 #[test]
-fn every_page_with_commands_to_run_is_run() {
+fn every_page_with_console_blocks_is_tested() {
     let docs = fs::read_dir(root().join("docs")).unwrap();
     let docs = docs.map(|entry| format!("docs/{}", entry.unwrap().file_name().display()));
     let mut pages: Vec<String> = docs.chain(["README.md".to_owned()]).collect();
     pages.retain(|path| path.ends_with(".md") && !readme::steps(&page(path)).is_empty());
     pages.sort();
-    assert_eq!(pages, RUN);
+    assert_eq!(pages, EXECUTED_PAGES);
 }
 
 /// Runs the commands of a page in order, and checks their output.
-fn run(path: &str) {
+fn run_page(path: &str) {
     let steps = readme::steps(&page(path));
     assert!(!steps.is_empty(), "{path} has no commands");
     if steps.iter().any(|step| step.command.contains("curl ")) {
@@ -219,8 +219,8 @@ fn run(path: &str) {
     // Disable curl's progress meter, which a terminal would not show for such short transfers.
     fs::write(dir.path().join(".curlrc"), "silent\nshow-error\n").unwrap();
     let port = base_port();
-    let _dev = Dev::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
-    let _by_hand = ByHand(dir.path().join(".kvd-dev"));
+    let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
+    let _by_hand = ManualNodes(dir.path().join(".kvd-dev"));
     // Pages use the default ports, starting at 7400.
     let here: Vec<String> =
         (0..4).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
@@ -254,7 +254,7 @@ fn run(path: &str) {
 }
 
 #[test(needs(PYTHON_GRPC))]
-fn the_grpc_client_prints_what_it_says() {
+fn grpc_example_prints_the_documented_output() {
     let python = python();
     let text = page("docs/applications.md");
     let blocks = readme::blocks(&text);
@@ -267,7 +267,7 @@ fn the_grpc_client_prints_what_it_says() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(root().join("proto"), dir.path().join("proto")).unwrap();
     let port = base_port();
-    let _dev = Dev::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
+    let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
     fs::write(dir.path().join("cart.py"), program.join("\n").replace("7400", &port)).unwrap();
     let script = format!("python3() {{ \"$PYTHON\" \"$@\"; }}; {generate} && python3 cart.py");
     let output = Command::new("bash")
@@ -276,10 +276,10 @@ fn the_grpc_client_prints_what_it_says() {
         .current_dir(dir.path())
         .output()
         .unwrap();
-    let said = says(program, "print(", "# ");
+    let expected = expected_output(program, "print(", "# ");
     let printed = String::from_utf8_lossy(&output.stdout);
     let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(printed.lines().collect::<Vec<_>>(), said, "{error}");
+    assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
 }
 
 #[test]
@@ -287,13 +287,13 @@ fn a_dev_cluster_stops_on_ctrl_c_and_starts_again_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let port = base_port();
     let args = ["--nodes", "3", "--dir", "data", "--base-port", &port, "--zones", "3"];
-    let mut dev = Dev::start(dir.path(), &args);
+    let mut dev = DevCluster::start(dir.path(), &args);
     assert_eq!(shell(dir.path(), &port, "kvctl put k v"), "");
     assert!(shell(dir.path(), &port, "kvctl nodes list").contains("z3"));
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
     assert!(shell(dir.path(), &port, "kvctl get k").contains("error[UNREACHABLE]"));
 
-    let mut dev = Dev::start(dir.path(), &args);
+    let mut dev = DevCluster::start(dir.path(), &args);
     assert_eq!(shell(dir.path(), &port, "kvctl get k"), "v");
 
     // `kvd dev` does not restart nodes automatically, but reports the exit and how to restart the
@@ -315,10 +315,10 @@ fn a_dev_cluster_stops_on_ctrl_c_and_starts_again_with_its_data() {
 }
 
 #[test]
-fn a_dev_cluster_starts_nobody_again_who_was_removed_nor_with_other_flags() {
+fn dev_cluster_does_not_restart_removed_nodes_or_accept_changed_flags() {
     let dir = tempfile::tempdir().unwrap();
     let port = base_port();
-    let mut dev = Dev::start(dir.path(), &["--nodes", "2", "--base-port", &port]);
+    let mut dev = DevCluster::start(dir.path(), &["--nodes", "2", "--base-port", &port]);
     shell(dir.path(), &port, "kvctl quorum set --n 1 --r 1 --w 1 --yes");
     shell(dir.path(), &port, "kvctl nodes remove n2 --yes");
     eventually("kvd dev to report that n2 was removed", || {

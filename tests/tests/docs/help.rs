@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use tests::PATIENCE;
+use tests::WAIT_TIMEOUT;
 use tests::process::{Cluster, Node, binary, free_address, text};
 use tests::requirements::{Requirement, optional_tool};
 
@@ -107,7 +107,7 @@ fn every_example_in_help_that_uses_jq_has_the_expected_outcome() {
 
 fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
     let mut all = Vec::new();
-    examples(&[], &mut all);
+    collect_examples(&[], &mut all);
     // Strip trailing comments.
     all.iter_mut().for_each(|it| it.truncate(it.split("  #").next().unwrap().trim_end().len()));
     for (start, _) in SETUP {
@@ -187,7 +187,7 @@ impl Shell {
         fs::write(home.join("codes"), "").unwrap();
         let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH").unwrap());
         let mut bash = Command::new("timeout");
-        bash.arg(PATIENCE.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
+        bash.arg(WAIT_TIMEOUT.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
         bash.arg(self.localize(commands)).current_dir(home.join("work")).env_clear();
         bash.env("PATH", path).env("HOME", home).env("KVCTL", binary("kvctl"));
         bash.env("KVCTL_ENDPOINTS", &self.cluster.nodes[0].address).stdin(Stdio::null());
@@ -235,7 +235,7 @@ fn help(words: &[String]) -> String {
 }
 
 /// Collects the help examples of a command and of all its subcommands.
-fn examples(words: &[String], all: &mut Vec<String>) {
+fn collect_examples(words: &[String], all: &mut Vec<String>) {
     let help = help(words);
     let part = |head: &str| {
         let lines = help.lines().skip_while(move |line| *line != head).skip(1);
@@ -250,7 +250,7 @@ fn examples(words: &[String], all: &mut Vec<String>) {
     for line in part("Commands:").iter().filter(|line| !line.starts_with("   ")) {
         let name = line.split_whitespace().next().unwrap();
         if name != "help" {
-            examples(&[words, &[name.to_owned()]].concat(), all);
+            collect_examples(&[words, &[name.to_owned()]].concat(), all);
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tests::check::{self, c4};
-use tests::history::{Action, Answer, Dot, History, Op, Outcome, Run, Version};
+use tests::history::{Action, Dot, History, Op, OpResponse, Outcome, RunInfo, Version};
 use tests::rng::Rng;
 
 const REPLICAS: usize = 3;
@@ -16,7 +16,7 @@ const SESSIONS: usize = 4;
 const STEPS: usize = 250;
 
 /// The number of histories of the correct store, all of which must pass.
-const RIGHT_RUNS: u64 = 1_000;
+const CORRECT_RUNS: u64 = 1_000;
 /// The number of histories to generate for each fault.
 const FAULTY_RUNS: u64 = 200;
 
@@ -30,23 +30,23 @@ enum Fault {
     /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
     /// A put returns a context that also covers other clients' values on that replica.
-    ContextCoversStrangers,
+    ContextCoversUnseenValues,
     /// A put removes every value on its coordinator, whether covered or not.
     PutReplacesAll,
     /// A read queries only one replica.
-    ReadAsksOne,
+    ReadQueriesOneReplica,
     /// A strict read responds before read repair has completed.
     ReadSkipsRepair,
     /// A read returns a value that was never written.
-    ReadInvents,
+    ReadReturnsPhantom,
     /// A rejected put is stored anyway.
-    RefusedPutIsStored,
+    RejectedPutIsStored,
     /// A put that timed out is reported as a definite failure.
-    TimeoutIsCalledFailure,
+    TimeoutReportedAsFailure,
     /// A replica collects a tombstone while other replicas still have values of the key.
-    TombstoneIsReapedEarly,
+    TombstoneCollectedEarly,
     /// A replica loses its copy and its counter, and then reuses dots.
-    DotsAreMintedTwice,
+    DotsAreReused,
 }
 
 type Clock = BTreeSet<Dot>;
@@ -72,7 +72,7 @@ impl Object {
     }
 
     /// Returns the live values. If a write is stored twice, only its first copy is returned.
-    fn shown(&self) -> Vec<Version> {
+    fn live_versions(&self) -> Vec<Version> {
         let mut names = BTreeSet::new();
         let live = self.siblings.iter().filter_map(|(dot, value)| Some((*dot, value.clone()?)));
         let first = live.filter(|(_, value)| names.insert(value.clone()));
@@ -84,11 +84,11 @@ impl Object {
 struct Session {
     context: Clock,
     covers: Vec<Version>,
-    doing: Option<Doing>,
+    pending: Option<PendingOp>,
 }
 
 #[derive(Clone)]
-enum Doing {
+enum PendingOp {
     Write(Write),
     Read(Read),
 }
@@ -142,8 +142,8 @@ fn run(seed: u64, fault: Fault) -> History {
         ops: Vec::new(),
     };
     (0..STEPS).for_each(|_| model.step());
-    model.end();
-    let run = Run { seed, keyspace: "model".into(), strict: true, ..Run::default() };
+    model.finish_run();
+    let run = RunInfo { seed, keyspace: "model".into(), strict: true, ..RunInfo::default() };
     History { run, ops: model.ops }
 }
 
@@ -154,26 +154,26 @@ impl Model {
             return self.deliver_one();
         }
         let session = self.rng.below(SESSIONS);
-        match self.sessions[session].doing.take() {
-            None => self.begin(session),
-            Some(Doing::Write(write)) => self.go_on_writing(session, write),
-            Some(Doing::Read(read)) => self.go_on_reading(session, read),
+        match self.sessions[session].pending.take() {
+            None => self.begin_op(session),
+            Some(PendingOp::Write(write)) => self.advance_write(session, write),
+            Some(PendingOp::Read(read)) => self.advance_read(session, read),
         }
-        if self.strikes(Fault::DotsAreMintedTwice, 2) {
+        if self.should_inject(Fault::DotsAreReused, 2) {
             let replica = self.rng.below(REPLICAS);
             (self.replicas[replica], self.counters[replica]) = (Object::default(), 0);
         }
     }
 
     /// Delivers or drops all in-flight messages, and then reads all replicas.
-    fn end(&mut self) {
+    fn finish_run(&mut self) {
         while !self.messages.is_empty() {
             self.now_ns += 1;
             self.deliver_one();
         }
         let op = self.invoke(SESSIONS, Action::Final);
-        let joined = join(&self.replicas);
-        let answer = Answer { versions: joined.shown(), ..Default::default() };
+        let joined = merge_copies(&self.replicas);
+        let answer = OpResponse { versions: joined.live_versions(), ..Default::default() };
         self.finish(op, Outcome::Ok(answer));
     }
 
@@ -198,11 +198,11 @@ impl Model {
         (self.ops[op].ended_ns, self.ops[op].outcome) = (Some(self.now_ns), outcome);
     }
 
-    fn strikes(&mut self, fault: Fault, percent: u8) -> bool {
+    fn should_inject(&mut self, fault: Fault, percent: u8) -> bool {
         self.fault == fault && self.rng.percent(percent)
     }
 
-    fn begin(&mut self, session: usize) {
+    fn begin_op(&mut self, session: usize) {
         let Session { context, covers, .. } = self.sessions[session].clone();
         let name = format!("w{}", self.ops.len());
         let blind = self.rng.percent(25);
@@ -212,7 +212,7 @@ impl Model {
                 let order = self.shuffled();
                 let (copies, holding) = (BTreeMap::new(), BTreeSet::new());
                 let read = Read { op, order, copies, holding };
-                self.sessions[session].doing = Some(Doing::Read(read));
+                self.sessions[session].pending = Some(PendingOp::Read(read));
                 return;
             }
             5 if !context.is_empty() => {
@@ -225,7 +225,7 @@ impl Model {
         };
         let op = self.invoke(session, action);
         let write = Write { op, context, stored: None, acks: BTreeSet::new() };
-        self.sessions[session].doing = Some(Doing::Write(write));
+        self.sessions[session].pending = Some(PendingOp::Write(write));
     }
 
     fn shuffled(&mut self) -> Vec<usize> {
@@ -236,10 +236,10 @@ impl Model {
 
     // === writes ===
 
-    fn go_on_writing(&mut self, session: usize, mut write: Write) {
+    fn advance_write(&mut self, session: usize, mut write: Write) {
         let to = self.rng.below(REPLICAS);
         if write.stored.is_none() && self.rng.percent(5) {
-            if self.strikes(Fault::RefusedPutIsStored, 30) {
+            if self.should_inject(Fault::RejectedPutIsStored, 30) {
                 self.coordinate(session, to, write.op, &write.context);
             }
             return self.finish(write.op, Outcome::DefiniteFail("refused".into()));
@@ -249,7 +249,7 @@ impl Model {
                 self.messages.push(Message::Late { to, op: write.op, context: write.context });
             }
             let why = "timeout".to_owned();
-            let outcome = match self.strikes(Fault::TimeoutIsCalledFailure, 100) {
+            let outcome = match self.should_inject(Fault::TimeoutReportedAsFailure, 100) {
                 true => Outcome::DefiniteFail(why),
                 false => Outcome::Indeterminate(why),
             };
@@ -262,23 +262,23 @@ impl Model {
                 Some(value) => vec![Version { value: value.into(), dot }],
                 None => self.ops[write.op].covers().to_vec(),
             };
-            let answer = Answer { dot: Some(dot), ..Default::default() };
+            let answer = OpResponse { dot: Some(dot), ..Default::default() };
             return self.finish(write.op, Outcome::Ok(answer));
         }
         if write.stored.is_none() || self.rng.percent(10) {
             write.acks = BTreeSet::from([to]);
-            if self.strikes(Fault::AcknowledgesWithoutStoring, 10) {
-                let dot = self.mint(to);
+            if self.should_inject(Fault::AcknowledgesWithoutStoring, 10) {
+                let dot = self.next_dot(to);
                 write.stored = Some((dot, Clock::from([dot])));
                 write.acks = (0..REPLICAS).collect();
             } else {
                 write.stored = Some(self.coordinate(session, to, write.op, &write.context));
             }
         }
-        self.sessions[session].doing = Some(Doing::Write(write));
+        self.sessions[session].pending = Some(PendingOp::Write(write));
     }
 
-    fn mint(&mut self, at: usize) -> Dot {
+    fn next_dot(&mut self, at: usize) -> Dot {
         self.counters[at] += 1;
         Dot { actor: at as u64, counter: self.counters[at] }
     }
@@ -298,10 +298,10 @@ impl Model {
         if let Some((dot, _)) = again {
             return (*dot, context.iter().copied().chain([*dot]).collect());
         }
-        let dot = self.mint(at);
+        let dot = self.next_dot(at);
         let mut reply: Clock = context.iter().copied().chain([dot]).collect();
-        let replaces_all = self.strikes(Fault::PutReplacesAll, 10);
-        if self.strikes(Fault::ContextCoversStrangers, 100) {
+        let replaces_all = self.should_inject(Fault::PutReplacesAll, 10);
+        if self.should_inject(Fault::ContextCoversUnseenValues, 100) {
             reply.extend(&own.clock);
         }
         let object = &mut self.replicas[at];
@@ -327,8 +327,8 @@ impl Model {
             Message::Merge { to, object, session, dot } => {
                 self.merge(to, &object);
                 // The acknowledgement counts only if the client is still waiting for it.
-                let waiting = self.sessions.get_mut(session).and_then(|it| it.doing.as_mut());
-                if let Some(Doing::Write(write)) = waiting
+                let waiting = self.sessions.get_mut(session).and_then(|it| it.pending.as_mut());
+                if let Some(PendingOp::Write(write)) = waiting
                     && write.stored.as_ref().is_some_and(|(stored, _)| *stored == dot)
                 {
                     write.acks.insert(to);
@@ -339,54 +339,54 @@ impl Model {
 
     fn merge(&mut self, to: usize, object: &Object) {
         self.replicas[to].merge(object);
-        let live = self.replicas[to].shown();
-        if live.len() > 1 && self.strikes(Fault::MergeDropsASibling, 20) {
+        let live = self.replicas[to].live_versions();
+        if live.len() > 1 && self.should_inject(Fault::MergeDropsASibling, 20) {
             self.replicas[to].siblings.remove(&live[0].dot);
         }
         let siblings = &self.replicas[to].siblings;
         let deleted = !siblings.is_empty() && siblings.values().all(Option::is_none);
-        if deleted && self.strikes(Fault::TombstoneIsReapedEarly, 100) {
+        if deleted && self.should_inject(Fault::TombstoneCollectedEarly, 100) {
             self.replicas[to] = Object::default();
         }
     }
 
     // === reads ===
 
-    fn go_on_reading(&mut self, session: usize, mut read: Read) {
+    fn advance_read(&mut self, session: usize, mut read: Read) {
         if self.rng.percent(2) {
             return self.finish(read.op, Outcome::DefiniteFail("timeout".into()));
         }
-        let needed = if self.fault == Fault::ReadAsksOne { 1 } else { QUORUM };
+        let needed = if self.fault == Fault::ReadQueriesOneReplica { 1 } else { QUORUM };
         if read.copies.len() < needed {
             let from = read.order[read.copies.len()];
             read.copies.insert(from, self.replicas[from].clone());
         }
         if read.copies.len() >= needed {
-            let joined = join(read.copies.values());
+            let joined = merge_copies(read.copies.values());
             read.holding.extend(read.copies.iter().filter(|it| *it.1 == joined).map(|it| it.0));
             let level = read.copies.len() == read.holding.len() || read.holding.len() >= QUORUM;
             if level || self.fault == Fault::ReadSkipsRepair {
-                return self.answer(session, read.op, &joined);
+                return self.complete_read(session, read.op, &joined);
             }
             let behind = read.order.iter().copied().find(|it| !read.holding.contains(it)).unwrap();
             self.merge(behind, &joined);
             read.holding.insert(behind);
         }
-        self.sessions[session].doing = Some(Doing::Read(read));
+        self.sessions[session].pending = Some(PendingOp::Read(read));
     }
 
-    fn answer(&mut self, session: usize, op: usize, joined: &Object) {
-        let mut versions = joined.shown();
+    fn complete_read(&mut self, session: usize, op: usize, joined: &Object) {
+        let mut versions = joined.live_versions();
         let known = &mut self.sessions[session];
         (known.context, known.covers) = (joined.clock.clone(), versions.clone());
-        if self.strikes(Fault::ReadInvents, 5) {
+        if self.should_inject(Fault::ReadReturnsPhantom, 5) {
             versions.push(Version { value: "x".into(), dot: Dot { actor: 9, counter: 9 } });
         }
-        self.finish(op, Outcome::Ok(Answer { versions, ..Default::default() }));
+        self.finish(op, Outcome::Ok(OpResponse { versions, ..Default::default() }));
     }
 }
 
-fn join<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
+fn merge_copies<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
     let mut joined = Object::default();
     copies.into_iter().for_each(|copy| joined.merge(copy));
     joined
@@ -395,16 +395,16 @@ fn join<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
 // === checker results ===
 
 #[test]
-fn nothing_is_found_wrong_with_a_right_store() {
+fn correct_store_has_no_violations() {
     let (mut acked, mut unknown, mut covering) = (0, 0, 0);
-    for seed in 0..RIGHT_RUNS {
+    for seed in 0..CORRECT_RUNS {
         let history = run(seed, Fault::None);
-        let mut found = check::all(&history);
-        found.extend(c4::monotonic(&history, c4::Across::Session));
-        assert!(found.is_empty(), "seed {seed}\n{}", check::listed(&found));
+        let mut found = check::run_all(&history);
+        found.extend(c4::check_monotonic_reads(&history, c4::ReadScope::Session));
+        assert!(found.is_empty(), "seed {seed}\n{}", check::format_violations(&found));
         let writes = history.ops.iter().filter(|op| op.is_write());
         for write in writes {
-            acked += usize::from(write.ok_ns().is_some());
+            acked += usize::from(write.succeeded_at_ns().is_some());
             unknown += usize::from(matches!(write.outcome, Outcome::Indeterminate(_)));
             covering += usize::from(!write.covers().is_empty());
         }
@@ -414,7 +414,7 @@ fn nothing_is_found_wrong_with_a_right_store() {
 }
 
 #[test]
-fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
+fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
     let mut taken = 0;
     for seed in 0..200 {
         let mut history = run(seed, Fault::None);
@@ -424,7 +424,7 @@ fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
             .filter(|op| op.may_have_been_stored())
             .flat_map(|op| op.covers().iter().map(|version| version.value.clone()))
             .collect();
-        let acked = history.ops.iter().filter(|op| op.ok_ns().is_some());
+        let acked = history.ops.iter().filter(|op| op.succeeded_at_ns().is_some());
         let acked: BTreeSet<String> =
             acked.filter_map(|op| op.value()).map(str::to_owned).collect();
         let Some(Op { outcome: Outcome::Ok(last), .. }) = history.ops.last_mut() else {
@@ -434,7 +434,7 @@ fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
             |version: &Version| acked.contains(&version.value) && !covered.contains(&version.value);
         let Some(at) = last.versions.iter().position(sure) else { continue };
         let value = last.versions.remove(at).value;
-        let missed = check::c1::lost_writes(&history);
+        let missed = check::c1::find_lost_writes(&history);
         assert!(missed.iter().any(|violation| violation.value == value), "seed {seed}: {value}");
         taken += 1;
     }
@@ -443,11 +443,11 @@ fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
 
 /// Runs the model with a fault, and asserts that exactly the listed checkers may report violations,
 /// each in at least the given percentage of runs. The thresholds are half of the measured rates.
-fn expect_caught(fault: Fault, by: &[(&str, u64)]) {
+fn assert_detected(fault: Fault, by: &[(&str, u64)]) {
     let mut found_in: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..FAULTY_RUNS {
         let history = run(seed, fault);
-        let found = check::all(&history);
+        let found = check::run_all(&history);
         let checks: BTreeSet<&str> = found.iter().map(|violation| violation.check).collect();
         checks.into_iter().for_each(|check| *found_in.entry(check).or_default() += 1);
     }
@@ -462,56 +462,59 @@ fn expect_caught(fault: Fault, by: &[(&str, u64)]) {
 }
 
 #[test]
-fn an_acknowledged_put_that_is_stored_nowhere_is_caught() {
-    expect_caught(Fault::AcknowledgesWithoutStoring, &[("C1", 30), ("C2", 35), ("C4", 0)]);
+fn acknowledged_but_unstored_put_is_detected() {
+    assert_detected(Fault::AcknowledgesWithoutStoring, &[("C1", 30), ("C2", 35), ("C4", 0)]);
 }
 
 #[test]
-fn a_sibling_dropped_in_a_merge_is_caught() {
-    expect_caught(Fault::MergeDropsASibling, &[("C1", 45), ("C2", 45), ("C4", 45)]);
+fn sibling_dropped_in_a_merge_is_detected() {
+    assert_detected(Fault::MergeDropsASibling, &[("C1", 45), ("C2", 45), ("C4", 45)]);
 }
 
 #[test]
-fn a_context_that_covers_what_its_holder_never_saw_is_caught() {
-    expect_caught(Fault::ContextCoversStrangers, &[("C1", 35), ("C2", 40), ("C4", 35)]);
+fn context_covering_unseen_values_is_detected() {
+    assert_detected(Fault::ContextCoversUnseenValues, &[("C1", 35), ("C2", 40), ("C4", 35)]);
 }
 
 #[test]
-fn a_put_that_replaces_what_its_context_does_not_cover_is_caught() {
-    expect_caught(Fault::PutReplacesAll, &[("C1", 30), ("C2", 30), ("C4", 25)]);
+fn put_replacing_uncovered_values_is_detected() {
+    assert_detected(Fault::PutReplacesAll, &[("C1", 30), ("C2", 30), ("C4", 25)]);
 }
 
 #[test]
-fn a_stale_read_is_caught_and_is_no_lost_write() {
-    expect_caught(Fault::ReadAsksOne, &[("C2", 35), ("C4", 40)]);
+fn stale_read_is_detected_but_not_reported_as_a_lost_write() {
+    assert_detected(Fault::ReadQueriesOneReplica, &[("C2", 35), ("C4", 40)]);
 }
 
 #[test]
-fn a_read_that_repairs_nothing_is_regular_and_not_monotonic() {
-    expect_caught(Fault::ReadSkipsRepair, &[("C4", 5)]);
+fn read_without_repair_is_regular_but_not_monotonic() {
+    assert_detected(Fault::ReadSkipsRepair, &[("C4", 5)]);
 }
 
 #[test]
-fn an_invented_value_is_caught() {
-    expect_caught(Fault::ReadInvents, &[("C9", 35), ("C4", 0)]);
+fn phantom_value_is_detected() {
+    assert_detected(Fault::ReadReturnsPhantom, &[("C9", 35), ("C4", 0)]);
 }
 
 #[test]
-fn a_refused_put_that_is_stored_is_caught() {
-    expect_caught(Fault::RefusedPutIsStored, &[("C9", 14), ("C1", 0), ("C2", 0), ("C4", 0)]);
+fn rejected_but_stored_put_is_detected() {
+    assert_detected(Fault::RejectedPutIsStored, &[("C9", 14), ("C1", 0), ("C2", 0), ("C4", 0)]);
 }
 
 #[test]
-fn a_write_in_doubt_that_is_called_a_failure_is_caught() {
-    expect_caught(Fault::TimeoutIsCalledFailure, &[("C9", 45), ("C1", 0), ("C2", 0), ("C4", 0)]);
+fn indeterminate_write_reported_as_failed_is_detected() {
+    assert_detected(
+        Fault::TimeoutReportedAsFailure,
+        &[("C9", 45), ("C1", 0), ("C2", 0), ("C4", 0)],
+    );
 }
 
 #[test]
-fn a_deleted_value_that_comes_back_is_caught() {
-    expect_caught(Fault::TombstoneIsReapedEarly, &[("C2", 1), ("C1", 0), ("C4", 0), ("C9", 0)]);
+fn resurrected_value_is_detected() {
+    assert_detected(Fault::TombstoneCollectedEarly, &[("C2", 1), ("C1", 0), ("C4", 0), ("C9", 0)]);
 }
 
 #[test]
-fn a_dot_that_names_two_writes_is_caught() {
-    expect_caught(Fault::DotsAreMintedTwice, &[("C9", 45), ("C1", 40), ("C2", 40), ("C4", 30)]);
+fn reused_dot_is_detected() {
+    assert_detected(Fault::DotsAreReused, &[("C9", 45), ("C1", 40), ("C2", 40), ("C4", 30)]);
 }

@@ -6,9 +6,9 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use tests::process::{Cluster, ok, run, text};
-use tests::topology::{change, remove, tune, wait_until_done};
-use tests::{eventually, one_of_three};
+use tests::process::{Cluster, run, run_ok, text};
+use tests::topology::{apply_changes, remove, set_quorum, wait_until_done};
+use tests::{eventually, try_three_times};
 
 /// Returns a distinctive value that can be located in a data file.
 fn value(i: usize) -> String {
@@ -23,7 +23,7 @@ fn has_records(path: &Path) -> bool {
 
 /// Flips one bit of value `i` in every file in `dir` that contains it, and returns the number of
 /// files changed.
-fn damage(dir: &Path, i: usize) -> usize {
+fn corrupt_value(dir: &Path, i: usize) -> usize {
     let needle = value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let damage_in = |path: &Path| {
@@ -43,21 +43,21 @@ fn damage(dir: &Path, i: usize) -> usize {
 }
 
 #[test]
-fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
+fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
     let mut cluster = Cluster::start(3);
     for i in 0..40 {
-        ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &value(i)]));
+        run_ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &value(i)]));
     }
     for i in 0..40 {
         eventually("each key to reach n2", || {
-            cluster.copy(1, "n2", format!("k{i}").as_bytes()).present.then_some(())
+            cluster.read_copy(1, "n2", format!("k{i}").as_bytes()).present.then_some(())
         });
     }
     // A clean shutdown flushes everything to the shard files.
     assert!(cluster.nodes[1].stop().success());
     let store = cluster.nodes[1].data_dir.join("store");
     for i in 0..10 {
-        assert!(damage(&store, i) >= 1, "value {i} is not on n2's disk");
+        assert!(corrupt_value(&store, i) >= 1, "value {i} is not on n2's disk");
     }
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
@@ -65,12 +65,12 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
     // Read through the node with the corrupt copies, which queries itself first. Another replica's
     // copy is served, and the read alone repairs the key.
     for i in 0..5 {
-        assert_eq!(ok(cluster.kvctl_via(1, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(1, &["get", &format!("k{i}")])), value(i).as_bytes());
     }
-    let started = ok(cluster.kvctl_via(0, &["scrub", "start"]));
+    let started = run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
     assert_eq!(text(&started).matches("running").count(), 3, "{}", text(&started));
     let found = eventually("n2's scrub to finish", || {
-        let status = ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
+        let status = run_ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
         let nodes = status["data"].as_array().unwrap().clone();
         let done = nodes.iter().all(|node| node["state"] == "done");
@@ -82,24 +82,24 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
     for i in 0..40 {
         let key = format!("k{i}");
         eventually("n2's copy to match n1's", || {
-            let [one, two] = ["n1", "n2"].map(|on| cluster.copy(0, on, key.as_bytes()));
+            let [one, two] = ["n1", "n2"].map(|on| cluster.read_copy(0, on, key.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
         });
     }
-    let shown = text(&ok(cluster.kvctl(&["nodes", "show", "n2"])));
+    let shown = text(&run_ok(cluster.kvctl(&["nodes", "show", "n2"])));
     assert!(shown.contains("bad records"), "{shown}");
 }
 
 /// Writes the test keys, and restarts a node with some of its copies corrupted. Returns the number
 /// of corrupt copies.
-fn with_damaged_copies(cluster: &mut Cluster, node: usize) -> usize {
+fn restart_with_corrupt_copies(cluster: &mut Cluster, node: usize) -> usize {
     for i in 0..KEYS {
         let all = cluster.nodes.len().min(3).to_string();
-        ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value(i), "--w", &all]));
+        run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value(i), "--w", &all]));
     }
     assert!(cluster.nodes[node].stop().success());
     let store = cluster.nodes[node].data_dir.join("store");
-    let damaged = (0..KEYS / 2).filter(|i| damage(&store, *i) > 0).count();
+    let damaged = (0..KEYS / 2).filter(|i| corrupt_value(&store, *i) > 0).count();
     cluster.nodes[node].start();
     let names: Vec<String> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -110,77 +110,80 @@ fn with_damaged_copies(cluster: &mut Cluster, node: usize) -> usize {
 const KEYS: usize = 24;
 
 #[test]
-fn a_get_of_all_replicas_heals_a_damaged_copy_and_so_does_who_gives_up_the_only_good_one() {
+fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
     let mut cluster = Cluster::start(2);
-    assert_eq!(with_damaged_copies(&mut cluster, 0), KEYS / 2);
+    assert_eq!(restart_with_corrupt_copies(&mut cluster, 0), KEYS / 2);
     // R = N = 2, so every get reads both replicas.
     for i in 0..4 {
-        assert_eq!(ok(cluster.kvctl_via(i % 2, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(
+            run_ok(cluster.kvctl_via(i % 2, &["get", &format!("k{i}")])),
+            value(i).as_bytes()
+        );
     }
     // The remaining corrupt copies are not read before n2 leaves.
     let client = cluster.client(0);
-    change(&cluster, &client, vec![tune("default", 1, 1, 1), remove("n2", false)]);
-    assert!(cluster.nodes[1].wait_for_end().success());
+    apply_changes(&cluster, &client, vec![set_quorum("default", 1, 1, 1), remove("n2", false)]);
+    assert!(cluster.nodes[1].wait_for_exit().success());
     for i in 0..KEYS {
-        assert_eq!(ok(cluster.kvctl_via(0, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(0, &["get", &format!("k{i}")])), value(i).as_bytes());
     }
 }
 
 /// A delete without a context covers the values on its coordinator. The contents of a corrupt copy
 /// are unknown, and a single other replica is not enough to repair it.
 #[test]
-fn a_delete_given_to_a_damaged_replica_is_done_by_another() {
+fn delete_sent_to_a_corrupt_replica_is_coordinated_by_another() {
     let mut cluster = Cluster::start(3);
-    assert!(with_damaged_copies(&mut cluster, 0) > 4);
+    assert!(restart_with_corrupt_copies(&mut cluster, 0) > 4);
     cluster.nodes[2].kill();
     for i in 0..4 {
-        ok(cluster.kvctl_via(0, &["delete", &format!("k{i}"), "--blind"]));
+        run_ok(cluster.kvctl_via(0, &["delete", &format!("k{i}"), "--blind"]));
         let got = run(cluster.kvctl_via(1, &["get", &format!("k{i}")]));
         assert_eq!(got.status.code(), Some(3), "k{i}: {got:?}");
     }
 }
 
 #[test]
-fn a_node_with_damaged_copies_leaves_and_the_others_have_all() {
+fn node_with_corrupt_copies_leaves_without_data_loss() {
     let mut cluster = Cluster::start(4);
-    assert!(with_damaged_copies(&mut cluster, 1) > 0);
+    assert!(restart_with_corrupt_copies(&mut cluster, 1) > 0);
     let client = cluster.client(0);
-    let op = change(&cluster, &client, vec![remove("n2", false)]);
-    assert!(cluster.nodes[1].wait_for_end().success());
+    let op = apply_changes(&cluster, &client, vec![remove("n2", false)]);
+    assert!(cluster.nodes[1].wait_for_exit().success());
     wait_until_done(&cluster, &client, &op.id);
     for i in 0..KEYS {
         let get = ["get", &format!("k{i}"), "--r", "3"];
-        assert_eq!(ok(cluster.kvctl_via(0, &get)), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(0, &get)), value(i).as_bytes());
     }
 }
 
 #[test]
-fn damage_under_a_running_node_is_never_served() {
+fn value_corrupted_on_a_running_node_is_never_served() {
     let cluster = Cluster::start(3);
     for i in 0..10 {
-        ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
+        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
     }
     // Corrupt the WAL of a running node. Another replica's copy is served, and the node keeps
     // running.
     let store = cluster.nodes[2].data_dir.join("store");
     for i in 0..10 {
-        assert!(damage(&store, i) >= 1);
-        assert_eq!(ok(cluster.kvctl_via(2, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert!(corrupt_value(&store, i) >= 1);
+        assert_eq!(run_ok(cluster.kvctl_via(2, &["get", &format!("k{i}")])), value(i).as_bytes());
     }
 }
 
 #[test]
-fn a_log_damaged_while_the_node_was_dead_is_reported_and_its_keys_come_back() {
+fn wal_corruption_is_reported_at_startup_and_keys_are_recovered() {
     // Anti-entropy would flush the keys to the database first, and that part of the WAL would not
     // be replayed.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
     for i in 0..10 {
-        ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
+        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
     }
     cluster.nodes[2].kill();
     let store = cluster.nodes[2].data_dir.join("store");
-    assert!(damage(&store, 3) >= 1);
+    assert!(corrupt_value(&store, 3) >= 1);
     cluster.nodes[2].env.clear();
     cluster.nodes[2].start();
     eventually("n3 to report the corruption", || {
@@ -189,24 +192,25 @@ fn a_log_damaged_while_the_node_was_dead_is_reported_and_its_keys_come_back() {
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     for i in 0..10 {
         let key = format!("k{i}");
-        assert_eq!(ok(cluster.kvctl_via(2, &["get", &key])), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(2, &["get", &key])), value(i).as_bytes());
         eventually("n3's copy to match n1's", || {
-            let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, key.as_bytes()));
+            let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()));
             (three.present && one.digest == three.digest).then_some(())
         });
     }
 }
 
 #[test]
-fn an_emptied_or_swapped_database_file_is_refused_and_the_others_serve() {
+fn empty_or_foreign_database_file_prevents_startup() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["put", "k", "v"]));
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
     assert!(cluster.nodes[1].stop().success());
     let store = cluster.nodes[1].data_dir.join("store");
     let shard = store.join("shard-1.redb");
     let healthy = std::fs::read(&shard).unwrap();
     let other = std::fs::read(cluster.nodes[0].data_dir.join("store/shard-1.redb")).unwrap();
-    for (content, why) in [(Vec::new(), "store/shard-1.redb is missing"), (other, "contains files from two nodes")]
+    for (content, why) in
+        [(Vec::new(), "store/shard-1.redb is missing"), (other, "contains files from two nodes")]
     {
         std::fs::write(&shard, content).unwrap();
         let kvd = std::process::Command::new(tests::process::binary("kvd"))
@@ -225,15 +229,15 @@ fn an_emptied_or_swapped_database_file_is_refused_and_the_others_serve() {
 }
 
 #[test]
-fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
+fn full_disk_rejects_puts_but_allows_gets_and_deletes() {
     // Disable anti-entropy and pause handoff, so that the writes n2 rejected do not reach it later.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
     for holder in ["n1", "n3"] {
-        ok(cluster.kvctl(&["hints", "pause", "--node", holder]));
+        run_ok(cluster.kvctl(&["hints", "pause", "--node", holder]));
     }
-    ok(cluster.kvctl(&["put", "before", "v", "--w", "3"]));
-    ok(cluster.kvctl(&["put", "doomed", "v", "--w", "3"]));
+    run_ok(cluster.kvctl(&["put", "before", "v", "--w", "3"]));
+    run_ok(cluster.kvctl(&["put", "doomed", "v", "--w", "3"]));
     // Any disk is more than 1% full.
     cluster.nodes[1].stop();
     cluster.nodes[1].disk_full_percent = 1;
@@ -245,8 +249,8 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
         assert!(!refused || put.status.code() == Some(5), "{}", text(&put.stderr));
         refused.then_some(())
     });
-    assert_eq!(ok(cluster.kvctl_via(1, &["get", "before"])), b"v");
-    ok(cluster.kvctl_via(1, &["delete", "doomed"]));
+    assert_eq!(run_ok(cluster.kvctl_via(1, &["get", "before"])), b"v");
+    run_ok(cluster.kvctl_via(1, &["delete", "doomed"]));
     assert_eq!(run(cluster.kvctl_via(0, &["get", "doomed"])).status.code(), Some(3));
 
     // The other nodes stop sending puts to n2, and do not count it toward the write quorum.
@@ -254,16 +258,16 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
         let all = run(cluster.kvctl_via(0, &["put", "all", "v", "--blind", "--w", "3"]));
         text(&all.stderr).contains("has a full disk").then_some(())
     });
-    ok(cluster.kvctl_via(0, &["put", "two", "v"]));
-    assert!(!cluster.copy(0, "n2", b"two").present);
+    run_ok(cluster.kvctl_via(0, &["put", "two", "v"]));
+    assert!(!cluster.read_copy(0, "n2", b"two").present);
 
     // The status also shows it: with one more node stopped, no put could reach W.
-    let status = text(&ok(cluster.kvctl_via(0, &["status"])));
+    let status = text(&run_ok(cluster.kvctl_via(0, &["status"])));
     assert!(status.contains("DEGRADED  n2 rejects puts because its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
-    let shown = text(&ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
+    let shown = text(&run_ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
     let shown = shown.lines().find_map(|line| line.strip_prefix("disk\t")?.split_once('%'));
-    let (shown, df) = (shown.unwrap().0.parse::<i64>().unwrap(), used_by_df(cluster.dir()));
+    let (shown, df) = (shown.unwrap().0.parse::<i64>().unwrap(), df_usage_percent(cluster.dir()));
     assert!((shown - df).abs() <= 1, "kvd reports {shown}% but df reports {df}%"); // other processes write concurrently
     let may_stop = |node: &str| {
         let rule = format!("safe-to-stop:{node}");
@@ -284,7 +288,7 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
 #[test]
 fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     let mut cluster = Cluster::start(3);
-    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     let kvctl = |cluster: &Cluster, via, args: &[&str]| {
         cluster.kvctl_via(via, &[&["-k", "locks", "--timeout", "30s"], args].concat())
     };
@@ -304,7 +308,7 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     fill(&mut cluster, 2);
     let locks: Vec<String> = (0..6).map(|i| format!("lock{i}")).collect();
     for lock in &locks {
-        ok(kvctl(&cluster, 0, &["put", lock, "held", "--if-absent"]));
+        run_ok(kvctl(&cluster, 0, &["put", lock, "held", "--if-absent"]));
     }
 
     fill(&mut cluster, 1);
@@ -321,25 +325,26 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
 
     fill(&mut cluster, 0);
     for (index, lock) in locks.iter().enumerate() {
-        assert_eq!(ok(kvctl(&cluster, index % 3, &["get", lock])), b"held");
-        ok(kvctl(&cluster, index % 3, &["delete", lock]));
+        assert_eq!(run_ok(kvctl(&cluster, index % 3, &["get", lock])), b"held");
+        run_ok(kvctl(&cluster, index % 3, &["delete", lock]));
         assert_eq!(run(kvctl(&cluster, 0, &["get", lock])).status.code(), Some(3));
     }
 }
 
 /// Returns the usage of a directory's file system in percent, as reported by `df`.
-fn used_by_df(dir: &Path) -> i64 {
+fn df_usage_percent(dir: &Path) -> i64 {
     let df = std::process::Command::new("df").arg("-P").arg(dir).output().unwrap();
-    let said = text(&df.stdout);
-    let percent = said.split_whitespace().find_map(|word| word.strip_suffix('%')?.parse().ok());
-    percent.unwrap_or_else(|| panic!("no percentage in the df output: {said}"))
+    let df_output = text(&df.stdout);
+    let percent =
+        df_output.split_whitespace().find_map(|word| word.strip_suffix('%')?.parse().ok());
+    percent.unwrap_or_else(|| panic!("no percentage in the df output: {df_output}"))
 }
 
 // === compaction ===
 
 /// Starts a single node with a small write buffer, so that writes soon reach its database files,
 /// and connects a client.
-fn lone_node() -> (Cluster, Client) {
+fn start_single_node() -> (Cluster, Client) {
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
     cluster.nodes[0].env = vec![("KVD_WRITE_BUFFER_MIB", "1".into())];
@@ -350,7 +355,7 @@ fn lone_node() -> (Cluster, Client) {
 }
 
 /// Returns a large value that is unique to this key and version.
-fn large(i: usize, version: usize, length: usize) -> Vec<u8> {
+fn large_value(i: usize, version: usize, length: usize) -> Vec<u8> {
     format!("<{i}:{version}>").bytes().cycle().take(length).collect()
 }
 
@@ -371,93 +376,102 @@ fn put(cluster: &Cluster, client: &Client, i: usize, value: Vec<u8>) {
     cluster.block_on(async { client.kv().put(request).await }).unwrap();
 }
 
-fn holds(cluster: &Cluster, client: &Client, i: usize, expected: Option<&[u8]>) {
+fn assert_value(cluster: &Cluster, client: &Client, i: usize, expected: Option<&[u8]>) {
     let found = get(cluster, client, i);
     let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
-    assert!(values.iter().copied().eq(expected), "k{i}: unexpected contents ({} values)", values.len());
+    assert!(
+        values.iter().copied().eq(expected),
+        "k{i}: unexpected contents ({} values)",
+        values.len()
+    );
 }
 
 /// Returns n1's entry in `kvctl compact status`.
-fn compaction(cluster: &Cluster) -> serde_json::Value {
+fn compaction_status(cluster: &Cluster) -> serde_json::Value {
     let status = run(cluster.kvctl(&["compact", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
     status["data"][0].clone()
 }
 
 /// Returns the names of the temporary files of a compaction.
-fn copies(store: &Path) -> Vec<String> {
+fn compaction_temp_files(store: &Path) -> Vec<String> {
     let names = std::fs::read_dir(store).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".new")).collect()
 }
 
 #[test]
-fn a_compaction_gives_room_back_while_the_node_serves() {
+fn compaction_reclaims_space_while_the_node_serves_requests() {
     const KEYS: usize = 200;
-    let (mut cluster, client) = lone_node();
+    let (mut cluster, client) = start_single_node();
     for i in 0..KEYS {
-        put(&cluster, &client, i, large(i, 1, 150_000));
+        put(&cluster, &client, i, large_value(i, 1, 150_000));
     }
     // Shrink a quarter of the values, keep a quarter, and delete half.
     for i in 0..KEYS / 4 {
-        put(&cluster, &client, i, large(i, 2, 100));
+        put(&cluster, &client, i, large_value(i, 2, 100));
     }
     for i in KEYS / 2..KEYS {
         let request = DeleteRequest { key: format!("k{i}").into(), ..Default::default() };
         cluster.block_on(async { client.kv().delete(request).await }).unwrap();
     }
-    let as_it_should_be = |cluster: &Cluster, client: &Client| {
+    let assert_contents = |cluster: &Cluster, client: &Client| {
         for i in 0..KEYS {
             let expected = match i {
-                _ if i < KEYS / 4 => Some(large(i, 2, 100)),
-                _ if i < KEYS / 2 => Some(large(i, 1, 150_000)),
+                _ if i < KEYS / 4 => Some(large_value(i, 2, 100)),
+                _ if i < KEYS / 2 => Some(large_value(i, 1, 150_000)),
                 _ => None,
             };
-            holds(cluster, client, i, expected.as_deref());
+            assert_value(cluster, client, i, expected.as_deref());
         }
     };
-    assert_eq!(compaction(&cluster)["state"], "never");
-    ok(cluster.kvctl(&["compact", "start"]));
+    assert_eq!(compaction_status(&cluster)["state"], "never");
+    run_ok(cluster.kvctl(&["compact", "start"]));
     let mut round = 0;
     let done = eventually("the compaction to finish", || {
         // The node serves all of its data and accepts writes during the compaction.
-        as_it_should_be(&cluster, &client);
+        assert_contents(&cluster, &client);
         round += 1;
-        put(&cluster, &client, KEYS, large(KEYS, round, 50_000));
-        holds(&cluster, &client, KEYS, Some(&large(KEYS, round, 50_000)));
-        let now = compaction(&cluster);
+        put(&cluster, &client, KEYS, large_value(KEYS, round, 50_000));
+        assert_value(&cluster, &client, KEYS, Some(&large_value(KEYS, round, 50_000)));
+        let now = compaction_status(&cluster);
         (now["state"] != "running").then_some(now)
     });
     assert_eq!((&done["state"], &done["files_done"]), (&"done".into(), &4.into()), "{done}");
     let bytes = |name: &str| done[name].as_str().unwrap().parse::<u64>().unwrap();
     assert!(bytes("bytes_after") < bytes("bytes_before"), "{done}");
-    let shown = text(&ok(cluster.kvctl(&["compact", "status"])));
+    let shown = text(&run_ok(cluster.kvctl(&["compact", "status"])));
     assert!(shown.contains("4/4"), "{shown}");
 
-    as_it_should_be(&cluster, &client);
+    assert_contents(&cluster, &client);
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     let log = cluster.nodes[0].log();
-    assert!(!log.contains("was not closed cleanly"), "compacted files must open without recovery: {log}");
+    assert!(
+        !log.contains("was not closed cleanly"),
+        "compacted files must open without recovery: {log}"
+    );
     let client = cluster.client(0);
-    as_it_should_be(&cluster, &client);
-    holds(&cluster, &client, KEYS, Some(&large(KEYS, round, 50_000)));
+    assert_contents(&cluster, &client);
+    assert_value(&cluster, &client, KEYS, Some(&large_value(KEYS, round, 50_000)));
 }
 
 #[test]
-fn a_node_killed_in_a_compaction_has_everything_and_no_leftover() {
+fn crash_during_compaction_loses_no_data_and_leaves_no_temp_files() {
     const KEYS: usize = 300;
-    let (mut cluster, client) = lone_node();
+    let (mut cluster, client) = start_single_node();
     for i in 0..KEYS {
-        put(&cluster, &client, i, large(i, 1, 150_000));
+        put(&cluster, &client, i, large_value(i, 1, 150_000));
     }
     let store = cluster.nodes[0].data_dir.join("store");
     // Retry until the kill interrupts a file, because one may have just been finished.
-    one_of_three("killing the node during a compaction", || {
-        ok(cluster.kvctl(&["compact", "start"]));
-        eventually("the compaction to create a temporary file", || (!copies(&store).is_empty()).then_some(()));
+    try_three_times("killing the node during a compaction", || {
+        run_ok(cluster.kvctl(&["compact", "start"]));
+        eventually("the compaction to create a temporary file", || {
+            (!compaction_temp_files(&store).is_empty()).then_some(())
+        });
         cluster.nodes[0].kill();
-        if copies(&store).is_empty() {
+        if compaction_temp_files(&store).is_empty() {
             cluster.nodes[0].start();
             return Err("the file had just been finished".into());
         }
@@ -465,28 +479,28 @@ fn a_node_killed_in_a_compaction_has_everything_and_no_leftover() {
     });
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1"]);
-    assert!(copies(&store).is_empty());
-    assert_eq!(compaction(&cluster)["state"], "never", "the compaction must not resume");
+    assert!(compaction_temp_files(&store).is_empty());
+    assert_eq!(compaction_status(&cluster)["state"], "never", "the compaction must not resume");
     let client = cluster.client(0);
     for i in 0..KEYS {
-        holds(&cluster, &client, i, Some(&large(i, 1, 150_000)));
+        assert_value(&cluster, &client, i, Some(&large_value(i, 1, 150_000)));
     }
 }
 
 // === scheduled scrubs ===
 
 /// Returns n1's entry in `kvctl scrub status`.
-fn scrub(cluster: &Cluster) -> serde_json::Value {
-    let status = ok(cluster.kvctl(&["scrub", "status", "-o", "json"]));
+fn scrub_status(cluster: &Cluster) -> serde_json::Value {
+    let status = run_ok(cluster.kvctl(&["scrub", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
     status["data"][0].clone()
 }
 
 #[test]
-fn a_scrub_comes_by_itself_and_a_restart_does_not_begin_its_cycle_anew() {
+fn scrub_runs_on_schedule_and_restart_does_not_reset_the_interval() {
     let mut cluster = Cluster::start(1);
-    ok(cluster.kvctl(&["put", "k", "v"]));
-    let new = scrub(&cluster);
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
+    let new = scrub_status(&cluster);
     assert_eq!((&new["state"], &new["full_at"]), (&"never".into(), &().into()), "{new}");
     assert!(new["due_at"].is_string(), "{new}");
 
@@ -498,17 +512,17 @@ fn a_scrub_comes_by_itself_and_a_restart_does_not_begin_its_cycle_anew() {
     };
     restart(&mut cluster, "1s");
     eventually("a scheduled scrub to complete", || {
-        let now = scrub(&cluster);
+        let now = scrub_status(&cluster);
         (now["full_at"].is_string() && now["records"] == "1").then_some(())
     });
     restart(&mut cluster, "off");
-    let last = scrub(&cluster);
+    let last = scrub_status(&cluster);
     assert_eq!((&last["state"], &last["due_at"]), (&"idle".into(), &().into()), "{last}");
     assert!(last["full_at"].is_string(), "{last}");
     // The next scrub is due one interval after the last, however often the node restarts.
     for _ in 0..2 {
         restart(&mut cluster, "365d");
-        let again = scrub(&cluster);
+        let again = scrub_status(&cluster);
         assert_eq!((&again["state"], &again["full_at"]), (&"idle".into(), &last["full_at"]));
         let year = |at: &serde_json::Value| at.as_str().unwrap()[..4].parse::<u32>().unwrap();
         assert!(year(&again["due_at"]) <= year(&last["full_at"]) + 1, "{again}");

@@ -5,15 +5,15 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tests::net;
-use tests::process::{Cluster, ok, text};
-use tests::{eventually, one_of_three, throughout};
+use tests::process::{Cluster, run_ok, text};
+use tests::{eventually, throughout, try_three_times};
 
 /// The time within which every node must report a failed node as down.
 const DOWN_WITHIN: Duration = Duration::from_secs(5);
 
 /// The time within which a node stops sending requests to an unresponsive peer: one second, plus
 /// half a second for this test to notice.
-const PASSED_OVER_WITHIN: Duration = Duration::from_millis(1_500);
+const SKIPPED_WITHIN: Duration = Duration::from_millis(1_500);
 
 /// The time within which every node must report a recovered node as up.
 const UP_WITHIN: Duration = Duration::from_secs(3);
@@ -32,7 +32,7 @@ fn view(cluster: &Cluster, via: usize) -> ClusterView {
 }
 
 /// Returns whether node `via` reports node `about` in this state.
-fn sees(cluster: &Cluster, via: usize, about: usize, state: NodeState) -> bool {
+fn reports_state(cluster: &Cluster, via: usize, about: usize, state: NodeState) -> bool {
     let name = &cluster.nodes[about].name;
     view(cluster, via).nodes.iter().any(|node| node.name == *name && node.state() == state)
 }
@@ -43,7 +43,7 @@ fn wait_until_seen(cluster: &Cluster, by: &[usize], about: &[usize], state: Node
     let since = Instant::now();
     for (via, about) in pairs(by, about) {
         let what = format!("n{} to see n{} {}", via + 1, about + 1, state.as_str_name());
-        eventually(&what, || sees(cluster, via, about, state).then_some(()));
+        eventually(&what, || reports_state(cluster, via, about, state).then_some(()));
     }
     since.elapsed()
 }
@@ -56,7 +56,7 @@ fn pairs(by: &[usize], about: &[usize]) -> Vec<(usize, usize)> {
 
 /// Counts, for each pair of nodes, the up and down events that the first has recorded about the
 /// second.
-fn changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
+fn count_state_changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
     let all: Vec<usize> = (0..cluster.nodes.len()).collect();
     let changes = pairs(&all, &all).into_iter().map(|(via, about)| {
         let events = view(cluster, via).events;
@@ -68,17 +68,17 @@ fn changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
 }
 
 /// Returns an error if `took` is not below `limit`.
-fn within(what: &str, took: Duration, limit: Duration) -> Result<(), String> {
+fn check_time_limit(what: &str, took: Duration, limit: Duration) -> Result<(), String> {
     if took < limit { Ok(()) } else { Err(format!("{what} after {took:?}")) }
 }
 
 /// Checks that the number of state changes of each pair since `before` matches `expected`.
-fn changed(
+fn check_state_changes(
     cluster: &Cluster,
     before: &[((usize, usize), usize)],
     expected: impl Fn((usize, usize)) -> Option<usize>,
 ) -> Result<(), String> {
-    for ((pair, before), (_, after)) in before.iter().zip(changes(cluster)) {
+    for ((pair, before), (_, after)) in before.iter().zip(count_state_changes(cluster)) {
         let Some(expected) = expected(*pair) else { continue };
         if after - before != expected {
             let (via, about) = (pair.0 + 1, pair.1 + 1);
@@ -90,8 +90,8 @@ fn changed(
 }
 
 /// Asserts that no node has changed the state of another more than once since `before`.
-fn expect_calm(cluster: &Cluster, before: &[((usize, usize), usize)]) {
-    for ((pair, before), (_, after)) in before.iter().zip(changes(cluster)) {
+fn assert_no_flapping(cluster: &Cluster, before: &[((usize, usize), usize)]) {
+    for ((pair, before), (_, after)) in before.iter().zip(count_state_changes(cluster)) {
         let (via, about) = (pair.0 + 1, pair.1 + 1);
         let changes = after - before;
         eprintln!("n{via} changed the state of n{about} {changes} times");
@@ -100,8 +100,8 @@ fn expect_calm(cluster: &Cluster, before: &[((usize, usize), usize)]) {
 }
 
 /// Returns the output of `kvctl nodes show` through node `via`.
-fn shown(cluster: &Cluster, via: usize, name: &str) -> Value {
-    let shown = ok(cluster.kvctl_via(via, &["nodes", "show", name, "-o", "json"]));
+fn show_node(cluster: &Cluster, via: usize, name: &str) -> Value {
+    let shown = run_ok(cluster.kvctl_via(via, &["nodes", "show", name, "-o", "json"]));
     serde_json::from_slice::<Value>(&shown).unwrap()["data"].clone()
 }
 
@@ -109,7 +109,7 @@ fn shown(cluster: &Cluster, via: usize, name: &str) -> Value {
 fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
     let mut last = Value::Null;
     eventually(&format!("n{} to show {name} as {expected}", via + 1), || {
-        let views = shown(cluster, via, name)["views"].clone();
+        let views = show_node(cluster, via, name)["views"].clone();
         if views != last {
             eprintln!("n{} shows {name} as {views}", via + 1);
             last = views;
@@ -119,11 +119,11 @@ fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
 }
 
 #[test]
-fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
+fn killed_node_is_reported_down_within_5_s_and_up_after_restart() {
     let mut cluster = Cluster::start(3);
     wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-    one_of_three("timely detection of a crash and a restart", || {
-        let before = changes(&cluster);
+    try_three_times("timely detection of a crash and a restart", || {
+        let before = count_state_changes(&cluster);
         cluster.nodes[2].kill();
         let took = wait_until_seen(&cluster, &[0, 1], &[2], NodeState::Down);
         let down = json!({
@@ -137,15 +137,15 @@ fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
         for via in [0, 1] {
             wait_for_views(&cluster, via, "n1", &mute);
         }
-        let table = text(&ok(cluster.kvctl_via(0, &["nodes", "show", "n1"])));
+        let table = text(&run_ok(cluster.kvctl_via(0, &["nodes", "show", "n1"])));
         assert!(table.contains("up n2 · unknown n3"), "{table}");
 
         cluster.nodes[2].start();
         let back = wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
         eprintln!("killed: reported down after {took:?}, reported up {back:?} after the restart");
-        within("down", took, DOWN_WITHIN)?;
-        within("up", back, UP_WITHIN)?;
-        changed(&cluster, &before, |pair| match pair {
+        check_time_limit("down", took, DOWN_WITHIN)?;
+        check_time_limit("up", back, UP_WITHIN)?;
+        check_state_changes(&cluster, &before, |pair| match pair {
             (2, _) => None, // its events were lost in the restart
             (_, 2) => Some(2),
             _ => Some(0),
@@ -154,12 +154,12 @@ fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
 }
 
 #[test]
-fn a_paused_node_is_down_for_everybody_in_5_s_and_up_again_once_it_goes_on() {
+fn paused_node_is_reported_down_within_5_s_and_up_after_resuming() {
     let cluster = Cluster::start(3);
     wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
     let client = cluster.client(0);
-    one_of_three("timely detection of a pause and a resume", || {
-        let before = changes(&cluster);
+    try_three_times("timely detection of a pause and a resume", || {
+        let before = count_state_changes(&cluster);
         cluster.nodes[1].signal(Signal::STOP);
         let since = Instant::now();
         // Requests do not wait for the failure detector: n2 is skipped as soon as it fails to
@@ -168,7 +168,7 @@ fn a_paused_node_is_down_for_everybody_in_5_s_and_up_again_once_it_goes_on() {
             cluster.block_on(async { client.kv().put(put("k", 2)).await }).unwrap();
             let nodes = view(&cluster, 0).nodes;
             let n2 = nodes.into_iter().find(|node| node.name == "n2").unwrap();
-            n2.seen_by.iter().any(|said| said.node == "n1" && said.linked)
+            n2.seen_by.iter().any(|observation| observation.node == "n1" && observation.linked)
         };
         eventually("n1 to skip n2", || (!linked()).then_some(()));
         let passed_over = since.elapsed();
@@ -176,23 +176,21 @@ fn a_paused_node_is_down_for_everybody_in_5_s_and_up_again_once_it_goes_on() {
         let took = since.elapsed();
         cluster.nodes[1].signal(Signal::CONT);
         let back = wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-        eprintln!(
-            "paused: skipped after {passed_over:?}, down after {took:?}, up after {back:?}"
-        );
-        within("skipped", passed_over, PASSED_OVER_WITHIN)?;
-        within("down", took, DOWN_WITHIN)?;
-        within("up", back, UP_WITHIN)?;
+        eprintln!("paused: skipped after {passed_over:?}, down after {took:?}, up after {back:?}");
+        check_time_limit("skipped", passed_over, SKIPPED_WITHIN)?;
+        check_time_limit("down", took, DOWN_WITHIN)?;
+        check_time_limit("up", back, UP_WITHIN)?;
         // The paused node does not suspect its peers because of the heartbeats that it missed.
-        changed(&cluster, &before, |(via, _)| (via == 1).then_some(0))
+        check_state_changes(&cluster, &before, |(via, _)| (via == 1).then_some(0))
     });
 }
 
 #[test(needs(NETWORK))]
-fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
-    net::within(|net| {
+fn node_unreachable_from_one_peer_stays_up_and_writes_succeed() {
+    net::with_private_network(|net| {
         let cluster = net.cluster(3);
         wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-        let before = changes(&cluster);
+        let before = count_state_changes(&cluster);
         let clients = [0, 1, 2].map(|via| cluster.client(via));
         net.cut_one_way(0, 1);
         let mut written = 0;
@@ -205,15 +203,15 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
             }
         });
         eprintln!("{written} writes succeeded");
-        expect_calm(&cluster, &before);
+        assert_no_flapping(&cluster, &before);
         for (via, about) in [(0, "n2"), (1, "n1")] {
-            let (me, shown) = (&cluster.nodes[via].name, shown(&cluster, via, about));
+            let (me, shown) = (&cluster.nodes[via].name, show_node(&cluster, via, about));
             assert_eq!(shown["state"], "up");
             let why = shown["why"].as_str().unwrap();
             assert!(why.starts_with(&format!("{me} has no connection to it: ")), "{why}");
             assert!(shown["views"]["unlinked"].as_array().unwrap().contains(&json!(me)));
         }
-        let status = text(&ok(cluster.kvctl_via(2, &["status"])));
+        let status = text(&run_ok(cluster.kvctl_via(2, &["status"])));
         assert!(status.contains("some nodes cannot reach n2: up n1 (no link) n3"), "{status}");
         net.heal();
         let linked = json!({
@@ -224,10 +222,10 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
 }
 
 #[test(needs(NETWORK))]
-fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
-    net::within(|net| {
+fn indirectly_reachable_node_is_reported_down_when_its_last_witness_fails() {
+    net::with_private_network(|net| {
         let mut cluster = net.cluster(3);
-        one_of_three("timely detection of the failure", || {
+        try_three_times("timely detection of the failure", || {
             wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
             net.cut(0, 1);
             let vouched_for = json!({
@@ -239,82 +237,86 @@ fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
             eprintln!("last witness killed: both nodes reported down after {took:?}");
             net.heal();
             cluster.nodes[2].start();
-            within("down", took, DOWN_WITHIN)
+            check_time_limit("down", took, DOWN_WITHIN)
         });
     });
 }
 
 #[test(long, needs(NETWORK))]
-fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
-    net::within(|net| {
+fn no_node_is_reported_down_at_20_percent_packet_loss() {
+    net::with_private_network(|net| {
         let cluster = net.cluster(3);
         wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-        let before = changes(&cluster);
-        net.lossy(20);
+        let before = count_state_changes(&cluster);
+        net.set_packet_loss(20);
         throughout(Duration::from_secs(20), || {
             for (via, about) in pairs(&[0, 1, 2], &[0, 1, 2]) {
                 assert!(
-                    !sees(&cluster, via, about, NodeState::Down),
+                    !reports_state(&cluster, via, about, NodeState::Down),
                     "n{} reports n{} as down",
                     via + 1,
                     about + 1
                 );
             }
         });
-        expect_calm(&cluster, &before);
+        assert_no_flapping(&cluster, &before);
     });
 }
 
 #[test(needs(NETWORK))]
-fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet() {
-    net::within(|net| {
+fn cluster_recovers_promptly_after_a_partition_heals() {
+    net::with_private_network(|net| {
         let cluster = net.cluster(4);
         let (one, other, all) = ([0, 1], [2, 3], [0, 1, 2, 3]);
         wait_until_seen(&cluster, &all, &all, NodeState::Up);
         for round in ["first", "second"] {
-            one_of_three("timely recovery from a partition", || {
+            try_three_times("timely recovery from a partition", || {
                 net.split(&one, &other);
                 let since = Instant::now();
                 wait_until_seen(&cluster, &one, &other, NodeState::Down);
                 wait_until_seen(&cluster, &other, &one, NodeState::Down);
                 let took = since.elapsed();
                 let friends = [(0, 1), (1, 0), (2, 3), (3, 2)];
-                let whole = friends.iter().all(|(a, b)| sees(&cluster, *a, *b, NodeState::Up));
+                let whole =
+                    friends.iter().all(|(a, b)| reports_state(&cluster, *a, *b, NodeState::Up));
                 net.heal();
                 let back = wait_until_seen(&cluster, &all, &all, NodeState::Up);
                 eprintln!("{round} partition: down after {took:?}, up {back:?} after healing");
                 if !whole {
                     return Err("nodes on the same side reported each other as down".into());
                 }
-                within("up", back, UP_WITHIN)
+                check_time_limit("up", back, UP_WITHIN)
             });
         }
         // Indirect liveness reports still work: other nodes vouch for a node that one peer cannot
         // reach.
-        let before = changes(&cluster);
+        let before = count_state_changes(&cluster);
         net.cut(0, 2);
         throughout(Duration::from_secs(5), || {
-            assert!(sees(&cluster, 0, 2, NodeState::Up) && sees(&cluster, 2, 0, NodeState::Up));
+            assert!(
+                reports_state(&cluster, 0, 2, NodeState::Up)
+                    && reports_state(&cluster, 2, 0, NodeState::Up)
+            );
         });
-        expect_calm(&cluster, &before);
+        assert_no_flapping(&cluster, &before);
     });
 }
 
 #[test(needs(NETWORK))]
-fn of_two_nodes_each_goes_by_what_it_sees_itself() {
-    net::within(|net| {
+fn two_node_cluster_detects_failures_by_direct_observation() {
+    net::with_private_network(|net| {
         let cluster = net.cluster(2);
         wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Up);
-        one_of_three("timely detection of a cut link and its recovery", || {
-            let before = changes(&cluster);
+        try_three_times("timely detection of a cut link and its recovery", || {
+            let before = count_state_changes(&cluster);
             net.cut(0, 1);
             let took = wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Down);
             net.heal();
             let back = wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Up);
             eprintln!("two nodes: down after {took:?}, up {back:?} after healing");
-            within("down", took, DOWN_WITHIN)?;
-            within("up", back, UP_WITHIN)?;
-            changed(&cluster, &before, |_| Some(2))
+            check_time_limit("down", took, DOWN_WITHIN)?;
+            check_time_limit("up", back, UP_WITHIN)?;
+            check_state_changes(&cluster, &before, |_| Some(2))
         });
     });
 }

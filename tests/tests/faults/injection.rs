@@ -9,21 +9,21 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use tests::eventually;
-use tests::faults::{Failing, Mount, Neighbour, Shim};
+use tests::faults::{DiskFiller, Mount, Shim, SyscallFault};
 use tests::ledger::Ledger;
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 use tonic::{Code, Status};
 
 /// Asserts that node `position` returns every acknowledged write, and no value that was never
 /// written.
 fn assert_nothing_lost(cluster: &Cluster, position: usize, r: Option<u32>, ledger: &Ledger) {
     let client = cluster.client(position);
-    let lost = cluster.block_on(ledger.lost(&client, r));
+    let lost = cluster.block_on(ledger.find_lost_writes(&client, r));
     assert!(lost.is_empty(), "lost: {lost:#?}");
 }
 
 /// Asserts that writes that hit a disk error report its cause and an unknown outcome.
-fn assert_in_doubt(failed: &[Status], why: &str) {
+fn assert_unknown_outcome(failed: &[Status], why: &str) {
     for status in failed {
         // An error without a detail means that the connection closed when the node exited.
         let Some(error) = detail(status) else { continue };
@@ -34,7 +34,7 @@ fn assert_in_doubt(failed: &[Status], why: &str) {
 }
 
 #[test(needs(TMPFS))]
-fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledged_write() {
+fn externally_filled_disk_gives_clear_errors_and_loses_no_acknowledged_write() {
     // Either the WAL or a checkpoint runs out of space first.
     for (write_buffer_mib, value_bytes) in [("32", 16 * 1024), ("1", 256 * 1024)] {
         let disk = Mount::tmpfs(256);
@@ -45,28 +45,28 @@ fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledg
         let mut ledger = Ledger::new(4, value_bytes);
         let client = cluster.client(0);
         // The filler takes all free space, including the reserve as soon as the node releases it.
-        let neighbour = Neighbour::fill(disk.path());
+        let neighbour = DiskFiller::fill(disk.path());
         let failed = cluster.block_on(ledger.write(&client, None, usize::MAX));
         let of_disk = |status: &Status| {
             detail(status).is_none_or(|error| error.code() != ErrorCode::DiskFull)
         };
         let failed: Vec<Status> = failed.into_iter().filter(of_disk).collect();
-        assert_in_doubt(&failed, "No space left on device");
+        assert_unknown_outcome(&failed, "No space left on device");
         let node = &mut cluster.nodes[0];
         if failed.is_empty() {
             node.kill(); // the node rejected puts in time and is still running
         } else {
-            let status = node.wait_for_end();
+            let status = node.wait_for_exit();
             assert_eq!(status.code(), Some(1), "{}", node.log());
         }
 
         // The node may fail to start on a full disk. Its advice must then not involve discarding
         // its data.
-        let told = node.log().len();
+        let log_offset = node.log().len();
         if node.try_start() {
             node.kill();
         } else {
-            let why = node.log().split_off(told);
+            let why = node.log().split_off(log_offset);
             assert!(why.contains("No space left on device"), "{why}");
             assert!(!why.contains("backup") && !why.contains("remove"), "{why}");
         }
@@ -77,14 +77,14 @@ fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledg
 }
 
 #[test(needs(TMPFS))]
-fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room() {
+fn puts_are_rejected_above_the_disk_threshold_and_resume_below_it() {
     let disk = Mount::tmpfs(256);
     let cluster = Cluster::start_with(1, |node| {
         node.data_dir = disk.path().join("data");
         node.disk_full_percent = 95; // the default
     });
-    ok(cluster.kvctl(&["put", "before", "v"]));
-    ok(cluster.kvctl(&["put", "doomed", "v"]));
+    run_ok(cluster.kvctl(&["put", "before", "v"]));
+    run_ok(cluster.kvctl(&["put", "doomed", "v"]));
     // Another program fills the disk to 250 of 256 MiB.
     let ballast = fs::File::create(disk.path().join("ballast")).unwrap();
     let used = statvfs(disk.path()).unwrap();
@@ -103,19 +103,19 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
 
     // Gets and deletes still work.
-    assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
-    ok(cluster.kvctl(&["delete", "doomed"]));
+    assert_eq!(run_ok(cluster.kvctl(&["get", "before"])), b"v");
+    run_ok(cluster.kvctl(&["delete", "doomed"]));
     assert_eq!(run(cluster.kvctl(&["get", "doomed"])).status.code(), Some(3));
 
     disk.resize(512);
     eventually("puts to be accepted", || {
         run(cluster.kvctl(&["put", "after", "v"])).status.success().then_some(())
     });
-    assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
+    assert_eq!(run_ok(cluster.kvctl(&["get", "before"])), b"v");
 }
 
 #[test(long, needs(STRACE))]
-fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
+fn node_stops_on_write_or_sync_errors_while_the_others_serve() {
     // Either the WAL or a checkpoint fails first.
     for (call, part) in
         [("fdatasync", None), ("pwrite64", None), ("pwrite64", Some("shard-2.redb"))]
@@ -130,7 +130,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
         let store = cluster.nodes[1].data_dir.join("store");
         let file = part.map(|part| store.join(part));
         let file = file.as_deref();
-        let failing = Failing::calls(cluster.nodes[1].pid(), call, "EIO", file);
+        let failing = SyscallFault::fail_calls(cluster.nodes[1].pid(), call, "EIO", file);
         // A write that waits for the failing disk gets an unknown outcome.
         if part.is_none() {
             let put = PutRequest {
@@ -140,12 +140,12 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
                 ..Default::default()
             };
             let status = cluster.block_on(async { n2.kv().put(put).await }).unwrap_err();
-            assert_in_doubt(&[status], "Input/output error");
+            assert_unknown_outcome(&[status], "Input/output error");
         }
         // Clients of another node are not affected.
         let failed = cluster.block_on(ledger.write(&n1, None, 300));
         assert!(failed.is_empty(), "{call} {part:?}: {failed:?}");
-        let status = cluster.nodes[1].wait_for_end();
+        let status = cluster.nodes[1].wait_for_exit();
         let log = cluster.nodes[1].log();
         assert_eq!(status.code(), Some(1), "{log}");
         assert!(log.contains("storage stopped") && log.contains("Input/output error"), "{log}");
@@ -161,7 +161,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
 }
 
 #[test(needs(STRACE))]
-fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
+fn read_error_stops_the_node_and_is_never_reported_as_not_found() {
     let mut cluster = Cluster::start(3);
     let mut ledger = Ledger::new(1, 300 * 1024);
     let n1 = cluster.client(0);
@@ -173,7 +173,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let n2 = cluster.client(1);
-    let failing = Failing::calls(cluster.nodes[1].pid(), "pread64,preadv2", "EIO", None);
+    let failing = SyscallFault::fail_calls(cluster.nodes[1].pid(), "pread64,preadv2", "EIO", None);
     let mut answered = 0;
     for i in 0..50 {
         let get = |r| GetRequest { key: format!("w0-k{i}").into(), r, ..Default::default() };
@@ -186,7 +186,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
         }
     }
     assert!(answered > 0);
-    let status = cluster.nodes[1].wait_for_end();
+    let status = cluster.nodes[1].wait_for_exit();
     let log = cluster.nodes[1].log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("storage stopped") && log.contains("Input/output error"), "{log}");
@@ -199,7 +199,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
 }
 
 #[test(long, needs(PRELOAD))]
-fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
+fn acknowledged_writes_survive_a_torn_write_at_any_point() {
     // Preallocating a WAL segment takes 4096 writes, followed by its header and its commit groups.
     // A shard is written when it is opened, and then by checkpoints.
     let cuts = [
@@ -223,7 +223,7 @@ fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
     let mut ledger = Ledger::new(4, 8 * 1024);
     let failed = cluster.block_on(ledger.write(&cluster.client(0), None, 200));
     assert!(failed.is_empty(), "{failed:?}");
-    let sound = cluster.nodes[0].env.clone();
+    let normal_env = cluster.nodes[0].env.clone();
     for (part, nth) in cuts {
         cluster.nodes[0].kill();
         remove_spares(&cluster.nodes[0].data_dir.join("store"));
@@ -234,9 +234,9 @@ fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
                 cluster.block_on(ledger.write(&client, None, usize::MAX));
             }
         }
-        let status = cluster.nodes[0].wait_for_end();
+        let status = cluster.nodes[0].wait_for_exit();
         assert_eq!(status.signal(), Some(9), "{part} {nth}: {status}: {}", cluster.nodes[0].log());
-        cluster.nodes[0].env = sound.clone();
+        cluster.nodes[0].env = normal_env.clone();
         cluster.nodes[0].start();
         assert_nothing_lost(&cluster, 0, None, &ledger);
     }
@@ -253,7 +253,7 @@ fn remove_spares(store: &Path) {
 }
 
 /// Starts a single-node cluster on a disk whose power can be cut.
-fn on_a_disk(disk: &Mount) -> Cluster {
+fn start_on_disk(disk: &Mount) -> Cluster {
     Cluster::start_with(1, |node| {
         disk.path().clone_into(&mut node.data_dir); // the directory already contains lost+found
         node.env = vec![("KVD_WRITE_BUFFER_MIB", "1".into())];
@@ -277,14 +277,14 @@ fn cut_power_after(writes: usize, cluster: &mut Cluster, disk: &Mount, ledger: &
         cluster.block_on(ledger.write(&client, None, usize::MAX));
     });
     let node = &mut cluster.nodes[0];
-    assert_eq!(node.wait_for_end().code(), Some(1), "{}", node.log());
+    assert_eq!(node.wait_for_exit().code(), Some(1), "{}", node.log());
     disk.power_on();
 }
 
 #[test(needs(LOOP_DEVICE))]
-fn a_power_cut_loses_nothing_that_was_acknowledged() {
+fn acknowledged_writes_survive_a_power_loss() {
     let disk = Mount::disk(256);
-    let mut cluster = on_a_disk(&disk);
+    let mut cluster = start_on_disk(&disk);
     let mut ledger = Ledger::new(4, 8 * 1024);
     for writes in [20, 150, 700] {
         cut_power_after(writes, &mut cluster, &disk, &mut ledger);
@@ -295,29 +295,29 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
 
 /// Verifies that the power loss test can fail, by running it on a disk that ignores syncs.
 #[test(needs(LOOP_DEVICE, PRELOAD))]
-fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
+fn power_loss_with_ignored_syncs_is_detected_as_data_loss() {
     let disk = Mount::disk(256);
-    let mut cluster = on_a_disk(&disk);
+    let mut cluster = start_on_disk(&disk);
     let shim = Shim::build(cluster.dir());
     assert!(cluster.nodes[0].stop().success());
-    let sound = cluster.nodes[0].env.clone();
-    cluster.nodes[0].env.extend(shim.lying_sync());
+    let normal_env = cluster.nodes[0].env.clone();
+    cluster.nodes[0].env.extend(shim.ignored_sync());
     cluster.nodes[0].start();
     let mut ledger = Ledger::new(4, 8 * 1024);
     cut_power_after(200, &mut cluster, &disk, &mut ledger);
-    cluster.nodes[0].env = sound;
+    cluster.nodes[0].env = normal_env;
     cluster.nodes[0].start();
-    let lost = cluster.block_on(ledger.lost(&cluster.client(0), None));
+    let lost = cluster.block_on(ledger.find_lost_writes(&cluster.client(0), None));
     assert!(!lost.is_empty(), "200 unsynced writes were acknowledged, but none was lost");
 }
 
 #[test(long, needs(PRELOAD))]
-fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
+fn puts_supersede_observed_values_despite_clock_skew() {
     let mut cluster = Cluster::start(3);
     let shim = Shim::build(cluster.dir());
     let context = cluster.dir().join("context");
     let (context, seen) = (context.to_str().unwrap(), format!("@{}", context.display()));
-    ok(cluster.kvctl(&["put", "k", "0", "--context-out", context]));
+    run_ok(cluster.kvctl(&["put", "k", "0", "--context-out", context]));
     let (mut count, mut dots) = (0, BTreeSet::new());
     // n1's clock is set back, forward and correct again. Then several clocks are skewed
     // differently.
@@ -333,16 +333,16 @@ fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
         for (read, write) in (0..3).flat_map(|read| (0..3).map(move |write| (read, write))) {
             count += 1;
             let value = count.to_string();
-            ok(cluster.kvctl_via(read, &["get", "k", "--r", "3", "--context-out", context]));
-            ok(cluster.kvctl_via(write, &["put", "k", &value, "--context", &seen]));
-            let shown = ok(cluster.kvctl_via(read, &["get", "k", "--r", "3", "-o", "json"]));
+            run_ok(cluster.kvctl_via(read, &["get", "k", "--r", "3", "--context-out", context]));
+            run_ok(cluster.kvctl_via(write, &["put", "k", &value, "--context", &seen]));
+            let shown = run_ok(cluster.kvctl_via(read, &["get", "k", "--r", "3", "-o", "json"]));
             let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
             let siblings = shown["siblings"].as_array().unwrap();
-            let way = format!("n{} to n{}, days ahead {days_ahead:?}", read + 1, write + 1);
-            assert_eq!(siblings.len(), 1, "{way}: {shown}");
-            assert_eq!(ok(cluster.kvctl_via(read, &["get", "k"])), value.as_bytes(), "{way}");
+            let case = format!("n{} to n{}, days ahead {days_ahead:?}", read + 1, write + 1);
+            assert_eq!(siblings.len(), 1, "{case}: {shown}");
+            assert_eq!(run_ok(cluster.kvctl_via(read, &["get", "k"])), value.as_bytes(), "{case}");
             let dot = siblings[0]["dot"].to_string();
-            assert!(dots.insert(dot.clone()), "{way}: dot {dot} was reused");
+            assert!(dots.insert(dot.clone()), "{case}: dot {dot} was reused");
         }
     }
 }

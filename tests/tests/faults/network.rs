@@ -3,14 +3,16 @@
 use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
-use tests::net::{host, within};
+use tests::net::{host, with_private_network};
 
 /// Sends `count` UDP packets from one node's address to another's, and returns how many arrive.
-fn arrive(from: usize, to: usize, count: usize) -> usize {
+fn count_delivered(from: usize, to: usize, count: usize) -> usize {
     let sender = UdpSocket::bind((host(from), 0)).expect("failed to bind the sender");
     let receiver = UdpSocket::bind((host(to), 0)).expect("failed to bind the receiver");
     let address = receiver.local_addr().expect("the receiver is bound");
-    receiver.set_read_timeout(Some(Duration::from_millis(50))).expect("failed to set the read timeout");
+    receiver
+        .set_read_timeout(Some(Duration::from_millis(50)))
+        .expect("failed to set the read timeout");
     // Loopback delivers a packet before the send returns, so one that has not arrived by then was
     // dropped.
     (0..count)
@@ -22,35 +24,48 @@ fn arrive(from: usize, to: usize, count: usize) -> usize {
 }
 
 #[test(needs(NETWORK))]
-fn what_is_cut_is_cut_that_way_alone_and_heals() {
-    within(|net| {
-        assert_eq!(arrive(0, 1, 5), 5);
+fn cuts_affect_only_the_given_links_and_can_be_healed() {
+    with_private_network(|net| {
+        assert_eq!(count_delivered(0, 1, 5), 5);
         net.cut_one_way(0, 1);
-        assert_eq!([arrive(0, 1, 5), arrive(1, 0, 5), arrive(0, 2, 5)], [0, 5, 5]);
+        assert_eq!(
+            [count_delivered(0, 1, 5), count_delivered(1, 0, 5), count_delivered(0, 2, 5)],
+            [0, 5, 5]
+        );
         net.cut(1, 2);
-        assert_eq!([arrive(0, 1, 5), arrive(1, 2, 5), arrive(2, 1, 5)], [0, 0, 0]);
+        assert_eq!(
+            [count_delivered(0, 1, 5), count_delivered(1, 2, 5), count_delivered(2, 1, 5)],
+            [0, 0, 0]
+        );
         net.heal();
-        assert_eq!([arrive(0, 1, 5), arrive(1, 2, 5), arrive(2, 1, 5)], [5, 5, 5]);
+        assert_eq!(
+            [count_delivered(0, 1, 5), count_delivered(1, 2, 5), count_delivered(2, 1, 5)],
+            [5, 5, 5]
+        );
         net.split(&[0, 1], &[2]);
-        assert_eq!([arrive(0, 1, 5), arrive(0, 2, 5), arrive(2, 1, 5)], [5, 0, 0]);
+        assert_eq!(
+            [count_delivered(0, 1, 5), count_delivered(0, 2, 5), count_delivered(2, 1, 5)],
+            [5, 0, 0]
+        );
     });
 }
 
 #[test(needs(NETWORK))]
-fn about_as_many_packets_are_lost_as_is_said() {
-    within(|net| {
-        net.lossy(20);
-        let lost = 400 - arrive(0, 1, 400);
+fn packet_loss_matches_the_configured_rate() {
+    with_private_network(|net| {
+        net.set_packet_loss(20);
+        let lost = 400 - count_delivered(0, 1, 400);
         assert!((40..=120).contains(&lost), "{lost} of 400 were lost"); // 5 standard deviations
     });
 }
 
 #[test(needs(NETWORK))]
-fn nothing_outside_is_changed() {
-    let networks = || fs::read_link("/proc/thread-self/ns/net").expect("failed to read the network namespace");
+fn private_network_does_not_affect_the_calling_thread() {
+    let networks =
+        || fs::read_link("/proc/thread-self/ns/net").expect("failed to read the network namespace");
     let before = networks();
     let mut inside = None;
-    within(|net| {
+    with_private_network(|net| {
         net.cut(0, 1);
         inside = Some(networks());
     });

@@ -5,15 +5,15 @@ use rustix::process::Signal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::load::Options;
+use tests::load::LoadOptions;
 use tests::net::{self, Net};
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, run, run_ok, text};
 use tests::scenario::Scenario;
 
-fn all_answered(ended: &tests::scenario::Ended) {
+fn assert_no_failed_requests(ended: &tests::scenario::ScenarioReport) {
     for summary in [&ended.sloppy, &ended.strict] {
         for kind in ["get", "put", "delete"] {
-            let counts = summary.of_kind(kind);
+            let counts = summary.stats_for(kind);
             assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
@@ -21,29 +21,29 @@ fn all_answered(ended: &tests::scenario::Ended) {
 }
 
 #[test(long)]
-fn one_of_three_is_killed_twice() {
+fn three_nodes_converge_after_two_crashes() {
     let mut scenario = Scenario::start(3);
     for victim in [1, 2] {
         scenario.cluster.nodes[victim].kill();
-        scenario.pass(400);
+        scenario.run_operations(400);
         scenario.cluster.nodes[victim].start();
-        scenario.pass(200);
+        scenario.run_operations(200);
     }
-    scenario.end();
+    scenario.finish();
 }
 
 #[test(long)]
-fn one_of_five_is_killed() {
+fn five_nodes_converge_after_one_crash() {
     let mut scenario = Scenario::start(5);
     scenario.cluster.nodes[3].kill();
-    scenario.pass(600);
+    scenario.run_operations(600);
     scenario.cluster.nodes[3].start();
-    scenario.pass(200);
-    scenario.end();
+    scenario.run_operations(200);
+    scenario.finish();
 }
 
 #[test(long)]
-fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
+fn sloppy_accepts_and_strict_rejects_writes_with_two_of_three_nodes_down() {
     let mut scenario = Scenario::start(3);
     scenario.cluster.nodes[1].kill();
     scenario.cluster.nodes[2].kill();
@@ -51,17 +51,17 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     eventually("a strict put to be rejected immediately", || {
         let put = ["put", "-k", "strict", "refused", "v", "--blind"];
         let put = run(cluster.kvctl_via(0, &put));
-        let said = text(&put.stderr);
-        assert_eq!(put.status.code(), Some(5), "{said}");
-        said.contains("no data was written or sent to any replica").then_some(())
+        let stderr = text(&put.stderr);
+        assert_eq!(put.status.code(), Some(5), "{stderr}");
+        stderr.contains("no data was written or sent to any replica").then_some(())
     });
     for i in 0..20 {
         let key = format!("alone{i}");
-        ok(cluster.kvctl_via(0, &["put", &key, "v", "--blind", "--w", "1"]));
-        assert_eq!(ok(cluster.kvctl_via(0, &["get", &key, "--r", "1"])), b"v");
+        run_ok(cluster.kvctl_via(0, &["put", &key, "v", "--blind", "--w", "1"]));
+        assert_eq!(run_ok(cluster.kvctl_via(0, &["get", &key, "--r", "1"])), b"v");
     }
-    (0..20).for_each(|i| scenario.put_besides(&format!("alone{i}")));
-    scenario.pass(100);
+    (0..20).for_each(|i| scenario.add_extra_key(&format!("alone{i}")));
+    scenario.run_operations(100);
     // The last node is not safe to stop, even though the quorums are already lost.
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1"]);
@@ -69,60 +69,62 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     assert_eq!(check.status.code(), Some(11), "{}", text(&check.stdout));
     scenario.cluster.nodes[1].start();
     scenario.cluster.nodes[2].start();
-    scenario.pass(300);
-    scenario.end();
+    scenario.run_operations(300);
+    scenario.finish();
 }
 
 #[test(long)]
-fn all_are_killed_at_once() {
+fn cluster_converges_after_all_nodes_crash() {
     let mut scenario = Scenario::start(3);
-    scenario.pass(300);
+    scenario.run_operations(300);
     scenario.cluster.nodes.iter_mut().for_each(tests::process::Node::kill);
     scenario.cluster.nodes.iter_mut().for_each(tests::process::Node::start);
-    scenario.pass(300);
-    scenario.end();
+    scenario.run_operations(300);
+    scenario.finish();
 }
 
 #[test(long)]
-fn one_of_three_stands_still_for_ten_seconds() {
+fn no_request_fails_while_a_node_is_paused_for_ten_seconds() {
     let scenario = Scenario::start(3);
     scenario.cluster.nodes[1].signal(Signal::STOP);
     let until = Instant::now() + Duration::from_secs(10);
     while Instant::now() < until {
-        scenario.pass(50);
+        scenario.run_operations(50);
     }
     scenario.cluster.nodes[1].signal(Signal::CONT);
-    scenario.pass(300);
-    all_answered(&scenario.end());
+    scenario.run_operations(300);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn a_node_that_keeps_hints_is_killed_while_it_hands_them_over() {
-    let mut scenario = Scenario::start_with(3, |options| Options { keys: 300, ..options });
+fn cluster_converges_after_a_crash_during_hinted_handoff() {
+    let mut scenario = Scenario::start_with(3, |options| LoadOptions { keys: 300, ..options });
     scenario.cluster.nodes[2].kill();
-    scenario.pass(800);
+    scenario.run_operations(800);
     let cluster = &scenario.cluster;
-    eventually("n1 to store hints for n3", || (kept(cluster, "n1", "n3") > 0).then_some(()));
-    ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
+    eventually("n1 to store hints for n3", || {
+        (pending_hints(cluster, "n1", "n3") > 0).then_some(())
+    });
+    run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     scenario.cluster.nodes[2].start();
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let before = kept(cluster, "n1", "n3");
-    ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
+    let before = pending_hints(cluster, "n1", "n3");
+    run_ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
     let left = eventually("a hint to be delivered", || {
-        let left = kept(cluster, "n1", "n3");
+        let left = pending_hints(cluster, "n1", "n3");
         (left < before).then_some(left)
     });
     eprintln!("killed with {left} of {before} hints left");
     scenario.cluster.nodes[0].kill();
-    scenario.pass(100);
+    scenario.run_operations(100);
     scenario.cluster.nodes[0].start();
-    scenario.pass(200);
-    scenario.end();
+    scenario.run_operations(200);
+    scenario.finish();
 }
 
 /// Returns the number of hints that `node` stores for `target`.
-fn kept(cluster: &Cluster, node: &str, target: &str) -> u64 {
+fn pending_hints(cluster: &Cluster, node: &str, target: &str) -> u64 {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", node, "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     let hints = listed["data"].as_array().unwrap().iter();
@@ -131,47 +133,47 @@ fn kept(cluster: &Cluster, node: &str, target: &str) -> u64 {
 }
 
 #[test(long)]
-fn a_node_is_wiped() {
+fn cluster_converges_after_a_node_is_wiped() {
     let mut scenario = Scenario::start(3);
-    scenario.pass(200);
+    scenario.run_operations(200);
     scenario.cluster.nodes[1].kill();
     std::fs::remove_dir_all(scenario.cluster.nodes[1].data_dir.join("store")).unwrap();
-    scenario.pass(200);
+    scenario.run_operations(200);
     scenario.cluster.nodes[1].start();
-    scenario.pass(400);
-    scenario.end();
+    scenario.run_operations(400);
+    scenario.finish();
 }
 
 #[test(long)]
-fn a_node_is_put_back_from_an_older_copy() {
+fn cluster_converges_after_a_node_is_restored_from_an_older_copy() {
     // Use no deletes. If a key was deleted and its tombstone collected after the copy was made, the
     // copy resurrects it as a write that only this node has.
-    let change = |options| Options { delete_percent: 0, ..options };
+    let change = |options| LoadOptions { delete_percent: 0, ..options };
     let mut scenario = Scenario::start_with(3, change);
     let data = scenario.cluster.nodes[1].data_dir.clone();
     let backup = tempfile::tempdir().unwrap();
     assert!(scenario.cluster.nodes[1].stop().success());
     copy_dir(&data, backup.path());
     scenario.cluster.nodes[1].start();
-    scenario.pass(400);
+    scenario.run_operations(400);
     scenario.cluster.nodes[1].kill();
     std::fs::remove_dir_all(&data).unwrap();
     copy_dir(backup.path(), &data);
     scenario.cluster.nodes[1].start();
-    scenario.pass(400);
-    scenario.end();
+    scenario.run_operations(400);
+    scenario.finish();
 }
 
 #[test(long)]
-fn keys_are_deleted_while_a_replica_is_away() {
-    let change = |options| Options { delete_percent: 60, keys: 60, ..options };
+fn deletes_are_not_undone_by_a_replica_that_was_down() {
+    let change = |options| LoadOptions { delete_percent: 60, keys: 60, ..options };
     let mut scenario = Scenario::start_with(3, change);
-    scenario.pass(200);
+    scenario.run_operations(200);
     scenario.cluster.nodes[2].kill();
-    scenario.pass(800);
+    scenario.run_operations(800);
     scenario.cluster.nodes[2].start();
-    scenario.pass(200);
-    scenario.end();
+    scenario.run_operations(200);
+    scenario.finish();
 }
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -190,14 +192,17 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// Starts a scenario in a private network.
 fn start_in(net: &Net, nodes: usize) -> Scenario {
-    Scenario::on(net.cluster_with(nodes, tests::scenario::prepare), |options| options)
+    Scenario::from_cluster(
+        net.cluster_with(nodes, tests::scenario::configure_fast_repair),
+        |options| options,
+    )
 }
 
 #[test(long, needs(NETWORK))]
-fn halves_are_cut_apart_and_both_take_writes() {
-    net::within(|net| {
+fn both_sides_of_a_partition_accept_writes_and_converge() {
+    net::with_private_network(|net| {
         let mut scenario = start_in(net, 4);
-        scenario.put_besides("both");
+        scenario.add_extra_key("both");
         net.split(&[0, 1], &[2, 3]);
         for (via, value) in [(0, "one side"), (2, "the other")] {
             // Any two nodes can meet W for any key, whichever nodes are its primaries.
@@ -206,53 +211,53 @@ fn halves_are_cut_apart_and_both_take_writes() {
                 run(scenario.cluster.kvctl_via(via, &put)).status.success().then_some(())
             });
         }
-        scenario.pass(800);
+        scenario.run_operations(800);
         net.heal();
-        scenario.pass(200);
+        scenario.run_operations(200);
         eventually("both values to be readable after healing", || {
             let got =
                 run(scenario.cluster.kvctl_via(3, &["get", "both", "--r", "3", "-o", "json"]));
             let got: serde_json::Value = serde_json::from_slice(&got.stdout).ok()?;
             (got["siblings"].as_array()?.len() >= 2).then_some(())
         });
-        let ended = scenario.end();
-        let kept = ended.sloppy.of_kind("put");
+        let ended = scenario.finish();
+        let kept = ended.sloppy.stats_for("put");
         assert!(kept.ok > 50 * (kept.failed + kept.indeterminate), "{}", ended.sloppy);
     });
 }
 
 #[test(long, needs(NETWORK))]
-fn what_one_node_sends_another_is_lost() {
-    net::within(|net| {
+fn no_request_fails_during_one_way_packet_loss() {
+    net::with_private_network(|net| {
         let scenario = start_in(net, 3);
         net.cut_one_way(0, 1);
-        scenario.pass(1200);
+        scenario.run_operations(1200);
         net.heal();
-        scenario.pass(200);
-        all_answered(&scenario.end());
+        scenario.run_operations(200);
+        assert_no_failed_requests(&scenario.finish());
     });
 }
 
 #[test(long, needs(NETWORK))]
-fn only_one_node_reaches_all_others() {
-    net::within(|net| {
+fn cluster_converges_after_a_partition_bridged_by_one_node() {
+    net::with_private_network(|net| {
         let scenario = start_in(net, 5);
         net.split(&[0, 1], &[3, 4]);
-        scenario.pass(800);
+        scenario.run_operations(800);
         net.heal();
-        scenario.pass(200);
-        scenario.end();
+        scenario.run_operations(200);
+        scenario.finish();
     });
 }
 
 #[test(long, needs(NETWORK))]
-fn a_fifth_of_all_packets_is_lost() {
-    net::within(|net| {
+fn cluster_converges_after_20_percent_packet_loss() {
+    net::with_private_network(|net| {
         let scenario = start_in(net, 3);
-        net.lossy(20);
-        scenario.pass(400);
+        net.set_packet_loss(20);
+        scenario.run_operations(400);
         net.heal();
-        scenario.pass(200);
-        scenario.end();
+        scenario.run_operations(200);
+        scenario.finish();
     });
 }

@@ -8,23 +8,23 @@ mod restore;
 mod throttle;
 mod verify;
 
-use super::load::How;
+use super::load::LoadOptions;
 use crate::args::Backup;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, ClusterName, Envelope};
+use crate::output::{ClusterName, CommandResult, Envelope};
 use crate::time::rfc3339;
-use folder::Found;
+use folder::StoredBackup;
 use manifest::Manifest;
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::Path;
 
-pub(crate) use verify::Verified;
+pub(crate) use verify::VerifyReport;
 
 /// A backup in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -51,11 +51,11 @@ struct KeyspaceJson {
 }
 
 impl BackupJson {
-    fn of(Found { id, manifest, .. }: &Found) -> Self {
-        let keyspace = |kept: &manifest::Kept| KeyspaceJson {
-            keyspace: kept.policy.name.clone(),
-            keys: kept.keys().to_string(),
-            value_bytes: kept.value_bytes().to_string(),
+    fn from_backup(StoredBackup { id, manifest, .. }: &StoredBackup) -> Self {
+        let keyspace = |keyspace_backup: &manifest::KeyspaceBackup| KeyspaceJson {
+            keyspace: keyspace_backup.policy.name.clone(),
+            keys: keyspace_backup.keys().to_string(),
+            value_bytes: keyspace_backup.value_bytes().to_string(),
         };
         Self {
             backup: id.clone(),
@@ -82,30 +82,34 @@ pub(crate) async fn run(
         Backup::List { dir } => list(settings, &dir),
         Backup::Verify(which) => verify::run(settings, which).await,
         Backup::Restore { which, into, on_conflict, cap_ttl, integers, quorum } => {
-            let how = How { parallel: restore::PARALLEL, on_conflict, cap_ttl, integers, quorum };
-            restore::run(settings, connection, which, into, how).await
+            let options =
+                LoadOptions { parallel: restore::PARALLEL, on_conflict, cap_ttl, integers, quorum };
+            restore::run(settings, connection, which, into, options).await
         }
     }
 }
 
 fn list(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
     let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
-    for found in folder::all(dir)? {
+    for found in folder::read_all(dir)? {
         match found {
             Ok(found) => {
-                found.warn_of_damaged_manifest(settings);
+                found.warn_if_manifest_corrupt(settings);
                 listed.extend(found.select(settings).ok());
             }
-            Err(failure) => unreadable.push(failure.report(settings.shape())),
+            Err(failure) => unreadable.push(failure.report(settings.error_format())),
         }
     }
     show(settings, "kvctl.backup.list/v1", &listed)?;
-    Ok(Exit::of_many(listed.len() as u64, &unreadable))
+    Ok(Exit::from_outcomes(listed.len() as u64, &unreadable))
 }
 
-fn show(settings: &Settings, schema: &'static str, found: &[Found]) -> Result<(), Failure> {
-    let answer = Answer {
-        envelope: &Envelope::bare(schema, found.iter().map(BackupJson::of).collect::<Vec<_>>()),
+fn show(settings: &Settings, schema: &'static str, found: &[StoredBackup]) -> Result<(), Failure> {
+    let answer = CommandResult {
+        envelope: &Envelope::without_cluster(
+            schema,
+            found.iter().map(BackupJson::from_backup).collect::<Vec<_>>(),
+        ),
         heading: String::new(),
         table: table(found),
         names: found.iter().map(|found| found.id.clone()).collect(),
@@ -113,23 +117,24 @@ fn show(settings: &Settings, schema: &'static str, found: &[Found]) -> Result<()
     answer.print(settings)
 }
 
-fn table(found: &[Found]) -> Table {
+fn table(found: &[StoredBackup]) -> Table {
     let mut table =
         Table::new(&["BACKUP", "CLUSTER", "KEYSPACES", "KEYS", "VALUES", "FILES", "STATE"])
-            .sparing(&["CLUSTER", "FILES"]);
-    for Found { id, manifest, .. } in found {
+            .with_optional_columns(&["CLUSTER", "FILES"]);
+    for StoredBackup { id, manifest, .. } in found {
         let Manifest { keyspaces, complete, .. } = manifest;
-        let names: Vec<&str> = keyspaces.iter().map(|kept| kept.policy.name.as_str()).collect();
+        let names: Vec<&str> =
+            keyspaces.iter().map(|keyspace_backup| keyspace_backup.policy.name.as_str()).collect();
         table.row(vec![
             id.clone().into(),
             manifest.cluster.clone().into(),
             names.join(", ").into(),
-            keyspaces.iter().map(manifest::Kept::keys).sum::<u64>().to_string().into(),
-            size(keyspaces.iter().map(manifest::Kept::value_bytes).sum()).into(),
+            keyspaces.iter().map(manifest::KeyspaceBackup::keys).sum::<u64>().to_string().into(),
+            size(keyspaces.iter().map(manifest::KeyspaceBackup::value_bytes).sum()).into(),
             size(manifest.file_bytes()).into(),
             match complete {
                 true => "complete".into(),
-                false => Cell::toned("incomplete", Tone::Warning),
+                false => Cell::with_tone("incomplete", Tone::Warning),
             },
         ]);
     }

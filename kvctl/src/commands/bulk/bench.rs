@@ -14,26 +14,26 @@ mod transport;
 mod workload;
 
 use proto::format::{counted, size};
-pub(crate) use report::Json;
+pub(crate) use report::BenchReport;
 
-use crate::args::{self, Sizes};
+use crate::args::{self, SizeRange};
 use crate::config::Settings;
-use crate::confirm::if_protected;
+use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
 use crate::output::note;
-use clients::{Chore, Client, Run, together};
+use clients::{BenchRun, Client, KeyTask, run_concurrently};
 use ledger::{ADDED_MAX, Ledger};
-use live::Live;
+use live::LiveProgress;
 use proto::VALUE_BYTES_MAX;
 use proto::dial::Dial;
 use proto::v1::{ClusterView, Keyspace, NodeState, NodeView};
 use records::{NUMBER_BYTES, PREFIX, Records};
-use report::{Measured, Verified};
+use report::{BenchResults, VerificationResult};
 use schedule::Schedule;
-use servers::Used;
+use servers::CpuSample;
 use stats::{Counts, Stats};
 use std::future::Future;
 use std::pin::pin;
@@ -44,16 +44,16 @@ use transport::RequestOptions;
 use workload::Workload;
 
 /// Maximum total size of the values that all clients have in flight.
-const UNDER_WAY_BYTES_MAX: u64 = 1 << 30;
+const IN_FLIGHT_BYTES_MAX: u64 = 1 << 30;
 
 /// Fraction of each node's free disk space that a run must leave unused.
-const DISK_LEFT: f64 = 0.5;
+const DISK_RESERVE_RATIO: f64 = 0.5;
 
 /// Interval between progress updates.
-const SHOWN_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time allowed for missing values to propagate during the final verification.
-const ARRIVAL: Duration = Duration::from_secs(10);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(
     settings: &Settings,
@@ -64,10 +64,10 @@ pub(crate) async fn run(
         return clean::run(settings, connection).await;
     }
     let view = connection.view().await?;
-    let keyspace = keyspace(&view, &settings.keyspace)?;
-    check(&args, &view, &keyspace)?;
-    let nodes = nodes(&view, &args.via)?;
-    if_protected(settings, "running a benchmark").await?;
+    let keyspace = find_keyspace(&view, &settings.keyspace)?;
+    check_limits(&args, &view, &keyspace)?;
+    let nodes = target_nodes(&view, &args.via)?;
+    confirm_if_protected(settings, "running a benchmark").await?;
     let run = Arc::new(prepare(settings, &args, &nodes)?);
     let prefix = run.options.records.prefix();
     note(
@@ -75,13 +75,13 @@ pub(crate) async fn run(
         &format!(
             "writing {} of {} under {prefix} in keyspace {}{}",
             counted(args.keys.into(), "key"),
-            sizes(args.size),
+            format_sizes(args.size),
             settings.keyspace,
             if args.keep { "" } else { "; they are deleted at the end" },
         ),
     );
     let clean = format!("keys under {PREFIX} remain; to delete them: kvctl bench --clean");
-    settings.parting.set(clean.clone());
+    settings.interrupt_notice.set(clean.clone());
     let clients = run.connect(args.clients.into()).await?;
     let outcome = measure(settings, &args, &run, &view, clients).await;
     if args.keep {
@@ -100,15 +100,15 @@ pub(crate) async fn run(
 async fn measure(
     settings: &Settings,
     args: &args::Bench,
-    run: &Arc<Run>,
+    run: &Arc<BenchRun>,
     view: &ClusterView,
     mut clients: Vec<Client>,
-) -> Result<Measured, Failure> {
-    if run.workload.reads() {
-        clients = chore(settings, clients, Chore::Load, args.keys.into()).await?;
+) -> Result<BenchResults, Failure> {
+    if run.workload.has_reads() {
+        clients = run_on_all_keys(settings, clients, KeyTask::Load, args.keys.into()).await?;
     }
     let schedule = Arc::new(Schedule::start(args.rate, args.warm_up, args.length));
-    let counted_from = schedule.counted_from();
+    let counted_from = schedule.measurement_start();
     let dial = http::Dial::new(settings).map_err(Failure::usage)?;
     // Include nodes that receive no client requests, because they still work as replicas.
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
@@ -117,22 +117,23 @@ async fn measure(
     // Sample CPU time at the start and the end of the measurement.
     let used = async {
         tokio::time::sleep_until(counted_from.into()).await;
-        let before = Used::now(&dial, &addresses).await;
+        let before = CpuSample::now(&dial, &addresses).await;
         tokio::time::sleep_until((counted_from + args.length).into()).await;
-        Used::now(&dial, &addresses).await.since(&before)
+        CpuSample::now(&dial, &addresses).await.since(&before)
     };
-    let asking = together(clients, |client| client.measure(Arc::clone(&schedule), counted_from));
+    let requests =
+        run_concurrently(clients, |client| client.measure(Arc::clone(&schedule), counted_from));
     let mut counts = Counts::new();
-    let both = async { tokio::join!(asking, used) };
-    let shown = watch(settings, "measuring", both, |live, since| {
+    let both = async { tokio::join!(requests, used) };
+    let shown = with_progress(settings, "measuring", both, |live, since| {
         let recent = run.stats.drain(&mut counts);
         // The result is `None` during the warm-up.
         match Instant::now().checked_duration_since(counted_from) {
             None => live.show("warming up", 0, ""),
             Some(counted) => {
                 let percent = (counted.as_secs_f64() / args.length.as_secs_f64() * 100.0) as u64;
-                let said = live::lately(&recent, since.min(counted));
-                live.show("measuring", percent.min(100), &said);
+                let summary = live::interval_summary(&recent, since.min(counted));
+                live.show("measuring", percent.min(100), &summary);
             }
         }
     });
@@ -143,89 +144,94 @@ async fn measure(
         false => None,
     };
     let servers = names.into_iter().zip(by_nodes).collect();
-    Ok(Measured { counts, unsent: schedule.unsent(), servers, here, verified })
+    Ok(BenchResults { counts, unsent: schedule.unsent(), servers, client_cpu: here, verified })
 }
 
 /// Reads every key once more. A key with an unexpected value is rechecked, because a write may
 /// still be propagating.
 async fn verify(
     settings: &Settings,
-    run: &Arc<Run>,
+    run: &Arc<BenchRun>,
     clients: Vec<Client>,
-) -> Result<Verified, Failure> {
-    let keys = run.ledger.given();
+) -> Result<VerificationResult, Failure> {
+    let keys = run.ledger.allocated();
     let doubtful =
-        || std::mem::take(&mut *run.doubtful.lock().unwrap_or_else(PoisonError::into_inner));
-    let mut clients = chore(settings, clients, Chore::Check, keys).await?;
-    let until = Instant::now() + ARRIVAL;
+        || std::mem::take(&mut *run.suspect_keys.lock().unwrap_or_else(PoisonError::into_inner));
+    let mut clients = run_on_all_keys(settings, clients, KeyTask::Check, keys).await?;
+    let until = Instant::now() + PROPAGATION_TIMEOUT;
     let mut wrong = doubtful();
     while !wrong.is_empty() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let Some(mut client) = clients.pop() else { break };
         for (key, _) in &wrong {
-            client.look_again(*key).await?;
+            client.recheck(*key).await?;
         }
         clients.push(client);
         wrong = doubtful();
     }
-    Ok(Verified::new(keys, &wrong))
+    Ok(VerificationResult::new(keys, &wrong))
 }
 
-async fn delete(settings: &Settings, run: &Arc<Run>, clients: usize) -> Result<(), Failure> {
+async fn delete(settings: &Settings, run: &Arc<BenchRun>, clients: usize) -> Result<(), Failure> {
     let clients = run.connect(clients).await?;
-    chore(settings, clients, Chore::Delete, run.ledger.given()).await.map(drop)
+    run_on_all_keys(settings, clients, KeyTask::Delete, run.ledger.allocated()).await.map(drop)
 }
 
 /// Uses all clients to run `chore` on every key.
-async fn chore(
+async fn run_on_all_keys(
     settings: &Settings,
     clients: Vec<Client>,
-    chore: Chore,
+    chore: KeyTask,
     keys: u64,
 ) -> Result<Vec<Client>, Failure> {
-    let doing = match chore {
-        Chore::Load => "loading",
-        Chore::Check => "checking",
-        Chore::Delete => "deleting",
+    let phase = match chore {
+        KeyTask::Load => "loading",
+        KeyTask::Check => "checking",
+        KeyTask::Delete => "deleting",
     };
     let next = Arc::new(AtomicU64::new(0));
-    let working = together(clients, |client| client.work(chore, Arc::clone(&next), keys));
-    let done = watch(settings, doing, working, |live, _| {
+    let working =
+        run_concurrently(clients, |client| client.process_keys(chore, Arc::clone(&next), keys));
+    let done = with_progress(settings, phase, working, |live, _| {
         let done = next.load(Relaxed).min(keys);
-        live.show(doing, done * 100 / keys.max(1), &counted(done, "key"));
+        live.show(phase, done * 100 / keys.max(1), &counted(done, "key"));
     });
     let (clients, outcomes): (Vec<Client>, Vec<Result<(), Failure>>) =
         done.await.into_iter().unzip();
     let failed = outcomes.into_iter().find_map(Result::err);
     failed
-        .map_or(Ok(clients), |failure| Err(failure.state(format!("{doing} the keys was aborted"))))
+        .map_or(Ok(clients), |failure| Err(failure.state(format!("{phase} the keys was aborted"))))
 }
 
 /// Waits for `work` and periodically shows progress.
-async fn watch<T>(
+async fn with_progress<T>(
     settings: &Settings,
-    doing: &'static str,
+    phase: &'static str,
     work: impl Future<Output = T>,
-    mut show: impl FnMut(&mut Live, Duration),
+    mut show: impl FnMut(&mut LiveProgress, Duration),
 ) -> T {
-    let mut live = Live::new(settings, doing);
+    let mut live = LiveProgress::new(settings, phase);
     let mut work = pin!(work);
     let mut shown = Instant::now();
     loop {
         tokio::select! {
             done = &mut work => return done,
-            () = tokio::time::sleep(SHOWN_EVERY) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         show(&mut live, shown.elapsed());
         shown = Instant::now();
     }
 }
 
-fn prepare(settings: &Settings, args: &args::Bench, nodes: &[NodeView]) -> Result<Run, Failure> {
+fn prepare(
+    settings: &Settings,
+    args: &args::Bench,
+    nodes: &[NodeView],
+) -> Result<BenchRun, Failure> {
     let mut id = [0; 4];
     getrandom::fill(&mut id).map_err(|error| Failure::internal(error.to_string()))?;
     let workload = Workload::new(args.mix, args.distribution);
-    let added = if workload.adds() { ADDED_MAX } else { 0 };
+    let added = if workload.has_inserts() { ADDED_MAX } else { 0 };
     let http = args.http.then(|| http::Dial::new(settings)).transpose();
     let usual = RequestOptions {
         keyspace: settings.keyspace.clone(),
@@ -234,14 +240,14 @@ fn prepare(settings: &Settings, args: &args::Bench, nodes: &[NodeView]) -> Resul
         timeout: settings.timeout,
         records: Records { run: u32::from_be_bytes(id), sizes: args.size },
     };
-    Ok(Run {
+    Ok(BenchRun {
         options: RequestOptions { r: args.r, w: args.w, ..usual.clone() },
-        usual,
+        default_options: usual,
         workload,
         ledger: Ledger::new(args.keys.into(), added),
         stats: Stats::new(),
         verify: args.verify,
-        doubtful: Mutex::default(),
+        suspect_keys: Mutex::default(),
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
         addresses: nodes.iter().map(|node| node.address.clone()).collect(),
         dial: Dial { tls: settings.tls.clone(), from: None },
@@ -250,7 +256,7 @@ fn prepare(settings: &Settings, args: &args::Bench, nodes: &[NodeView]) -> Resul
     })
 }
 
-fn keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
+fn find_keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
     let mut all = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     all.find(|keyspace| keyspace.name == name).cloned().ok_or_else(|| {
         Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("keyspace {name} does not exist"))
@@ -260,7 +266,7 @@ fn keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
 
 /// Returns the nodes to send requests to: the named nodes, or all nodes that are up and not
 /// draining.
-fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
+fn target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
     let named = named.iter().map(|name| crate::commands::cluster::nodes::find(view, name).cloned());
     let named = named.collect::<Result<Vec<NodeView>, Failure>>()?;
     if !named.is_empty() {
@@ -269,31 +275,42 @@ fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure>
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up && !node.draining);
     let up: Vec<NodeView> = up.cloned().collect();
     match up.is_empty() {
-        true => Err(Failure::new(Exit::Unreachable, "UNREACHABLE", "no node is accepting requests")
-            .advice("kvctl status")),
+        true => {
+            Err(Failure::new(Exit::Unreachable, "UNREACHABLE", "no node is accepting requests")
+                .advice("kvctl status"))
+        }
         false => Ok(up),
     }
 }
 
 /// Rejects options that exceed the limits of the cluster or of this machine.
-fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<(), Failure> {
-    let Sizes { least, most } = args.size;
+fn check_limits(
+    args: &args::Bench,
+    view: &ClusterView,
+    keyspace: &Keyspace,
+) -> Result<(), Failure> {
+    let SizeRange { min: least, max: most } = args.size;
     let limit = match keyspace.value_bytes_max {
         0 => VALUE_BYTES_MAX,
         limit => limit,
     };
     if most > limit {
-        let what = format!("keyspace {} does not accept values of {}", keyspace.name, size(most.into()));
-        return Err(Failure::usage(what).why(format!("the maximum value size is {}", size(limit.into()))));
+        let what =
+            format!("keyspace {} does not accept values of {}", keyspace.name, size(most.into()));
+        return Err(
+            Failure::usage(what).why(format!("the maximum value size is {}", size(limit.into())))
+        );
     }
     if args.verify && least < NUMBER_BYTES {
-        return Err(Failure::usage(format!("--verify requires values of at least {NUMBER_BYTES}B")));
+        return Err(Failure::usage(format!(
+            "--verify requires values of at least {NUMBER_BYTES}B"
+        )));
     }
     if args.verify && args.keys < args.clients.into() {
         return Err(Failure::usage("--verify requires at least as many keys as clients"));
     }
-    if u64::from(args.clients) * u64::from(most) > UNDER_WAY_BYTES_MAX {
-        let bound = size(UNDER_WAY_BYTES_MAX);
+    if u64::from(args.clients) * u64::from(most) > IN_FLIGHT_BYTES_MAX {
+        let bound = size(IN_FLIGHT_BYTES_MAX);
         let what = format!("--clients and --size together would need more than {bound} of memory");
         return Err(Failure::usage(what).advice("reduce --clients or --size"));
     }
@@ -303,9 +320,12 @@ fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<
     let stats = view.nodes.iter().filter_map(|node| Some((node, node.stats.as_ref()?)));
     let full = stats
         .filter(|(_, stats)| stats.disk_total_bytes > 0)
-        .find(|(_, stats)| share > stats.disk_free_bytes as f64 * DISK_LEFT);
+        .find(|(_, stats)| share > stats.disk_free_bytes as f64 * DISK_RESERVE_RATIO);
     full.map_or(Ok(()), |(node, stats)| {
-        let what = format!("the benchmark keys would use more than half of the free disk space on {}", node.name);
+        let what = format!(
+            "the benchmark keys would use more than half of the free disk space on {}",
+            node.name
+        );
         let (share, free) = (size(share as u64), size(stats.disk_free_bytes));
         Err(Failure::new(Exit::Refused, "DISK_FULL", what)
             .why(format!("about {share} is needed on each node, and that node has {free} free"))
@@ -315,7 +335,7 @@ fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<
 }
 
 /// Formats a size range, such as `1.0 KiB` or `100 B to 4.0 KiB`.
-fn sizes(Sizes { least, most }: Sizes) -> String {
+fn format_sizes(SizeRange { min: least, max: most }: SizeRange) -> String {
     match least == most {
         true => size(most.into()),
         false => format!("{} to {}", size(least.into()), size(most.into())),

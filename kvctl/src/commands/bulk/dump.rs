@@ -3,7 +3,7 @@
 use crate::args::Dump;
 use crate::args::format::Format;
 use crate::commands::bulk::tree;
-use crate::commands::data::scan::{Wanted, Whole};
+use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -48,13 +48,14 @@ pub(crate) async fn run(
         tally: Tally::default(),
         expiring_files: 0,
     };
-    let pages = Whole::new(connection);
-    let wanted = dumper.wanted();
+    let pages = FullScan::new(connection);
+    let filter = dumper.scan_filter();
     let mut cursor = Bytes::new();
     loop {
-        let page = pages.page(settings, &wanted, &cursor).await.map_err(|failure| {
+        let page = pages.fetch_page(settings, &filter, &cursor).await.map_err(|failure| {
             let keys = dumper.tally.keys;
-            failure.state(format!("the dump is incomplete; {keys} keys were dumped before the error"))
+            failure
+                .state(format!("the dump is incomplete; {keys} keys were dumped before the error"))
         });
         let page = match page {
             Ok(page) => page,
@@ -63,24 +64,24 @@ pub(crate) async fn run(
                 return Err(failure);
             }
         };
-        progress.aside(|| dumper.emit(&page.items))?;
+        progress.suspend(|| dumper.emit(&page.items))?;
         progress.show(&dumper.tally);
         if page.next.is_empty() {
             break;
         }
         cursor = page.next;
     }
-    Ok(dumper.conclude(&progress, pages.incomplete("dump")))
+    Ok(dumper.finish(&progress, pages.incomplete_error("dump")))
 }
 
 impl Dumper<'_> {
-    fn wanted(&self) -> Wanted {
-        Wanted {
+    fn scan_filter(&self) -> ScanFilter {
+        ScanFilter {
             prefix: self.prefix.clone(),
             partition: self.args.partition,
             limit: u32::from(self.args.page),
-            keys_only: self.form() == Some(Format::Name),
-            ..Wanted::default()
+            keys_only: self.explicit_format() == Some(Format::Name),
+            ..ScanFilter::default()
         }
     }
 
@@ -89,19 +90,19 @@ impl Dumper<'_> {
     fn emit(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
         let mut text = String::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
-            match self.one(item, &mut text) {
+            match self.emit_key(item, &mut text) {
                 Ok(()) => self.tally.keys += 1,
                 Err(failure) => {
                     self.tally.failed += 1;
-                    failure.report(self.settings.shape());
+                    failure.report(self.settings.error_format());
                 }
             }
         }
         output::write(text.as_bytes())
     }
 
-    fn one(&mut self, item: &ScanItem, text: &mut String) -> Result<(), Failure> {
-        if self.form() == Some(Format::Name) {
+    fn emit_key(&mut self, item: &ScanItem, text: &mut String) -> Result<(), Failure> {
+        if self.explicit_format() == Some(Format::Name) {
             self.tally.bytes += item.siblings.iter().map(|sibling| sibling.size).sum::<u64>();
             *text += &format!("{}\n", key::show(&item.key));
             return Ok(());
@@ -111,10 +112,13 @@ impl Dumper<'_> {
         }
         if let Some(folder) = &self.args.tree {
             let [only] = item.siblings.as_slice() else {
-                return Err(crate::commands::data::get::several(
+                return Err(crate::commands::data::get::siblings_error(
                     &item.key,
                     &item.siblings,
-                    &format!("kvctl get {} --sibling all --out-dir DIR", key::typed(&item.key)),
+                    &format!(
+                        "kvctl get {} --sibling all --out-dir DIR",
+                        key::shell_argument(&item.key)
+                    ),
                 )
                 .state("no file was written for this key"));
             };
@@ -131,7 +135,7 @@ impl Dumper<'_> {
             } else if self.args.tree.is_none() {
                 // Print one line per value even with -o json, because scripts read dumps line by
                 // line.
-                *text += &output::one_line(&Line {
+                *text += &output::json_line(&Line {
                     key_b64: value::base64(&item.key),
                     value_b64: value::base64(&sibling.value),
                     context: context::to_text(&item.context),
@@ -143,11 +147,11 @@ impl Dumper<'_> {
     }
 
     /// Returns the format given with `-o`. A configured default format does not affect dumps.
-    fn form(&self) -> Option<Format> {
-        self.settings.typed_format.filter(|_| self.args.tree.is_none() && !self.args.hash)
+    fn explicit_format(&self) -> Option<Format> {
+        self.settings.format_flag.filter(|_| self.args.tree.is_none() && !self.args.hash)
     }
 
-    fn conclude(&self, progress: &Progress, incomplete: Option<Failure>) -> Exit {
+    fn finish(&self, progress: &Progress, incomplete: Option<Failure>) -> Exit {
         let seconds = progress.finish().as_secs_f64();
         let Tally { keys, bytes, failed, .. } = self.tally;
         let text = format!(
@@ -160,11 +164,11 @@ impl Dumper<'_> {
             let warning = format!("warning: --tree does not record the expiry of {count} values");
             output::note(self.settings, &warning);
         }
-        let is_whole = incomplete.is_none();
+        let is_complete = incomplete.is_none();
         if let Some(failure) = incomplete {
-            failure.report(self.settings.shape());
+            failure.report(self.settings.error_format());
         }
-        if !is_whole || failed > 0 {
+        if !is_complete || failed > 0 {
             return Exit::Partial;
         }
         Exit::Ok
@@ -181,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_line_is_as_sha256sum_prints_it() {
+    fn hash_line_matches_sha256sum_format() {
         assert_eq!(
             hash_line(b"a\n", b""),
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855  a\\x0a\n"

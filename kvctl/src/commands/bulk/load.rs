@@ -10,24 +10,24 @@ mod table;
 mod target;
 
 use super::tree::TreeFile;
-use crate::args::{Integers, Load, OnConflict, WriteQuorum};
+use crate::args::{IntegerOptions, Load, OnConflict, WriteQuorum};
 use crate::commands::data::get::fetch;
-use crate::commands::data::put::{Writing, current, send, strict};
+use crate::commands::data::put::{PutParams, read_current, send, strict_override};
 use crate::config::Settings;
-use crate::confirm::if_protected;
+use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
-use crate::error::{Explained, Failure};
+use crate::error::{Failure, FailureDetails};
 use crate::exit::Exit;
 use crate::output::progress::{Progress, Tally};
 use crate::value::check_size;
 use crate::{counter, key, output, value};
-use batcher::{Batched, Batcher};
+use batcher::{BatchOutcome, Batcher};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
-use puts::{Put, Todo, Wanted, merge_empty, merge_identical, sum_integers, todo};
+use puts::{DesiredState, KeyAction, Put, merge_empty, merge_identical, plan_key, sum_integers};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -36,34 +36,34 @@ use target::Target;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(crate) use expiry::Expiry;
-pub(crate) use item::{Item, Place, Value, Values};
+pub(crate) use item::{Item, SourcePosition, Value, Values};
 pub(crate) use source::{Items, Source};
 
 /// Memory budget for values, in KiB. Reading pauses when it is exhausted.
 const BUDGET_KIB: u32 = 256 * 1024;
 
 /// Maximum number of items read ahead of the loader.
-const AHEAD: usize = 1024;
+const READ_AHEAD_MAX: usize = 1024;
 
 /// Maximum number of concurrent unbatched requests.
-const ALONE_MAX: usize = 64;
+const UNBATCHED_MAX: usize = 64;
 
 /// Maximum number of items waiting for an earlier line with the same key. Reading pauses at this
 /// limit.
 const WAITING_MAX: usize = 1024;
 
 /// Maximum number of attempts for a key that other clients write concurrently.
-const ROUNDS: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 
 /// Maximum number of unknown field names that a load warns about.
 const UNKNOWN_FIELDS_MAX: usize = 16;
 
 /// An item and its permit from the memory budget.
-type Loading = (Item, OwnedSemaphorePermit);
+type BudgetedItem = (Item, OwnedSemaphorePermit);
 
 /// A key that failed to load, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Unloaded {
+pub(crate) struct FailedKey {
     /// The error code, such as `SIBLINGS`.
     error: &'static str,
     key: String,
@@ -74,21 +74,21 @@ pub(crate) struct Unloaded {
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<String>,
     #[serde(flatten)]
-    words: Explained,
+    words: FailureDetails,
 }
 
 /// The result of loading one key.
-struct Loaded {
+struct KeyResult {
     key: Bytes,
-    place: Place,
+    place: SourcePosition,
     source_bytes: u64,
     /// Whether `--cap-ttl` shortened an expiry.
     is_capped: bool,
-    outcome: Result<Done, Failure>,
+    outcome: Result<KeyOutcome, Failure>,
 }
 
 /// The outcome for a key that loaded without error.
-enum Done {
+enum KeyOutcome {
     /// The key was written. Contains the total size of its values.
     Stored(u64),
     /// The key was written, but no replica could be read, so earlier values may return as siblings.
@@ -103,15 +103,15 @@ enum Done {
 struct Loader<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
-    how: &'a How,
+    options: &'a LoadOptions,
     target: &'a Target,
-    proof: Proof,
+    skip_quorum: SkipQuorum,
     batcher: Batcher,
-    alone: Semaphore,
+    unbatched_permits: Semaphore,
 }
 
 /// The evidence required before the put of an already stored value can be skipped.
-struct Proof {
+struct SkipQuorum {
     /// Number of replicas to read.
     r: u32,
     /// Number of those replicas that must hold all of the key's values.
@@ -123,33 +123,33 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Load,
 ) -> Result<Exit, Failure> {
-    if_protected(settings, "loading values").await?;
+    confirm_if_protected(settings, "loading values").await?;
     let args = Arc::new(args);
     let asked = Arc::clone(&args);
     let opened = tokio::task::spawn_blocking(move || source::open(&asked)).await;
     let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
-    let how = How {
+    let options = LoadOptions {
         parallel: args.parallel.into(),
         on_conflict: args.on_conflict,
         cap_ttl: args.cap_ttl,
         integers: args.integers,
         quorum: args.quorum.clone(),
     };
-    store(settings, connection, &how, source).await
+    store(settings, connection, &options, source).await
 }
 
 /// Options that control how values are stored.
-pub(crate) struct How {
+pub(crate) struct LoadOptions {
     /// Maximum number of keys in flight.
     pub parallel: usize,
     pub on_conflict: OnConflict,
     /// Whether to shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
     pub cap_ttl: bool,
-    pub integers: Integers,
+    pub integers: IntegerOptions,
     pub quorum: WriteQuorum,
 }
 
-impl How {
+impl LoadOptions {
     /// Rejects quorum options that the keyspace cannot honour. The cluster checks only the keys
     /// that are written, and a restore must fail before it changes its first keyspace.
     pub(crate) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
@@ -176,17 +176,24 @@ impl How {
 pub(crate) async fn store(
     settings: &Settings,
     connection: &Connection,
-    how: &How,
+    options: &LoadOptions,
     Source { items, total }: Source,
 ) -> Result<Exit, Failure> {
     let target = &Target::fetch(connection, &settings.keyspace).await?;
-    how.check(&target.keyspace)?;
-    let w = how.quorum.w.unwrap_or(target.keyspace.w);
+    options.check(&target.keyspace)?;
+    let w = options.quorum.w.unwrap_or(target.keyspace.w);
     let r = w.max(target.keyspace.r).min(target.keyspace.n);
     let (batcher, asked) = Batcher::new();
-    let alone = Semaphore::new(ALONE_MAX);
-    let loader =
-        Loader { settings, connection, how, target, proof: Proof { r, w }, batcher, alone };
+    let unbatched_permits = Semaphore::new(UNBATCHED_MAX);
+    let loader = Loader {
+        settings,
+        connection,
+        options,
+        target,
+        skip_quorum: SkipQuorum { r, w },
+        batcher,
+        unbatched_permits,
+    };
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
         exit = loader.drain(read_ahead(items), progress) => exit,
@@ -195,11 +202,11 @@ pub(crate) async fn store(
 }
 
 /// Reads a source on a separate thread, as far ahead as the memory budget allows.
-fn read_ahead(items: Items) -> mpsc::Receiver<Result<Loading, Failure>> {
-    let (to, from) = mpsc::channel(AHEAD);
+fn read_ahead(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
+    let (to, from) = mpsc::channel(READ_AHEAD_MAX);
     let runtime = tokio::runtime::Handle::current();
     let budget = Arc::new(Semaphore::new(BUDGET_KIB as usize));
-    let broken_off = to.clone();
+    let error_sender = to.clone();
     let reader = tokio::task::spawn_blocking(move || {
         for item in items {
             let room = item.as_ref().map_or(0, |item| item.source_bytes / 1024 + 1);
@@ -217,7 +224,7 @@ fn read_ahead(items: Items) -> mpsc::Receiver<Result<Loading, Failure>> {
     tokio::spawn(async move {
         if let Err(fault) = reader.await {
             let failure = Failure::internal(format!("failed to read the source: {fault}"));
-            let _ = broken_off.send(Err(failure)).await;
+            let _ = error_sender.send(Err(failure)).await;
         }
     });
     from
@@ -226,20 +233,20 @@ fn read_ahead(items: Items) -> mpsc::Receiver<Result<Loading, Failure>> {
 impl Loader<'_> {
     async fn drain(
         &self,
-        mut items: mpsc::Receiver<Result<Loading, Failure>>,
+        mut items: mpsc::Receiver<Result<BudgetedItem, Failure>>,
         mut progress: Progress,
     ) -> Result<Exit, Failure> {
-        let parallel = self.how.parallel;
-        let (mut turns, mut loading) = (Turns::default(), FuturesUnordered::new());
-        let (mut score, mut stopped, mut at_end) = (Score::default(), None, false);
+        let parallel = self.options.parallel;
+        let (mut queues, mut loading) = (KeyQueues::default(), FuturesUnordered::new());
+        let (mut totals, mut stopped, mut at_end) = (LoadTotals::default(), None, false);
         let mut reported_fields = BTreeSet::new();
         loop {
-            let has_room = !at_end && loading.len() < parallel && turns.waiting < WAITING_MAX;
+            let has_capacity = !at_end && loading.len() < parallel && queues.waiting < WAITING_MAX;
             tokio::select! {
-                item = items.recv(), if has_room => match item {
+                item = items.recv(), if has_capacity => match item {
                     Some(Ok(item)) => {
-                        self.warn_of_unknown_fields(&item.0, &mut reported_fields, &progress);
-                        let first = turns.enter(item.0.key.clone(), item);
+                        self.warn_about_unknown_fields(&item.0, &mut reported_fields, &progress);
+                        let first = queues.enter(item.0.key.clone(), item);
                         loading.extend(first.map(|item| self.load(item)));
                     }
                     end => {
@@ -248,17 +255,17 @@ impl Loader<'_> {
                     }
                 },
                 Some(loaded) = loading.next() => {
-                    loading.extend(turns.leave(&loaded.key).map(|item| self.load(item)));
-                    if let Some(failed) = score.count(&loaded) {
-                        let line = output::one_line(&failed)?;
-                        progress.aside(|| output::write(line.as_bytes()))?;
+                    loading.extend(queues.leave(&loaded.key).map(|item| self.load(item)));
+                    if let Some(failed) = totals.count(&loaded) {
+                        let line = output::json_line(&failed)?;
+                        progress.suspend(|| output::write(line.as_bytes()))?;
                     }
-                    progress.show(&score.tally);
+                    progress.show(&totals.tally);
                 }
                 else => break,
             }
             // If no node is reachable, the remaining keys would only fail slowly, one by one.
-            if score.unreachable > 2 * parallel.min(ALONE_MAX) {
+            if totals.unreachable > 2 * parallel.min(UNBATCHED_MAX) {
                 let what = "load stopped: no node is reachable";
                 let failure = Failure::new(Exit::Unreachable, "UNREACHABLE", what);
                 stopped = Some(failure.state("the rest of the source was not loaded"));
@@ -266,12 +273,12 @@ impl Loader<'_> {
             }
         }
         drop(loading);
-        self.conclude(&score, stopped, &progress)
+        self.finish(&totals, stopped, &progress)
     }
 
     /// Warns once about each unknown field. Such fields are accepted, but a misspelled `ttl` must
     /// not go unnoticed.
-    fn warn_of_unknown_fields(
+    fn warn_about_unknown_fields(
         &self,
         item: &Item,
         reported: &mut BTreeSet<String>,
@@ -280,19 +287,19 @@ impl Loader<'_> {
         for name in &item.unknown_fields {
             if reported.len() < UNKNOWN_FIELDS_MAX && reported.insert(name.clone()) {
                 let warning = format!("warning: ignoring unknown field {name:?}");
-                progress.aside(|| output::note(self.settings, &warning));
+                progress.suspend(|| output::note(self.settings, &warning));
             }
         }
     }
 
-    fn conclude(
+    fn finish(
         &self,
-        score: &Score,
+        totals: &LoadTotals,
         stopped: Option<Failure>,
         progress: &Progress,
     ) -> Result<Exit, Failure> {
         let seconds = progress.finish().as_secs_f64();
-        let Tally { keys, unchanged, skipped, failed, bytes, .. } = score.tally;
+        let Tally { keys, unchanged, skipped, failed, bytes, .. } = totals.tally;
         let size = proto::format::size(bytes);
         let mut text = format!("loaded {keys} keys, {size} in {seconds:.1} s, {failed} failed");
         if unchanged > 0 {
@@ -301,18 +308,18 @@ impl Loader<'_> {
         if skipped > 0 {
             text += &format!(", {skipped} skipped");
         }
-        if score.expired > 0 {
-            text += &format!(" ({} expired)", score.expired);
+        if totals.expired > 0 {
+            text += &format!(" ({} expired)", totals.expired);
         }
-        if score.capped > 0 {
-            text += &format!(", {} capped to the maximum TTL", score.capped);
+        if totals.capped > 0 {
+            text += &format!(", {} capped to the maximum TTL", totals.capped);
         }
         output::note(self.settings, &text);
-        if score.blind > 0 && self.target.keeps_siblings() {
+        if totals.blind > 0 && self.target.keeps_siblings() {
             let warning = format!(
                 "warning: {} keys were written while none of their replicas could be read; \
                  their earlier values, if any, will return as siblings",
-                score.blind
+                totals.blind
             );
             output::note(self.settings, &warning);
         }
@@ -320,27 +327,29 @@ impl Loader<'_> {
         match stopped {
             Some(failure) if done == 0 => Err(failure),
             Some(failure) => {
-                failure.report(self.settings.shape());
+                failure.report(self.settings.error_format());
                 Ok(Exit::Partial)
             }
-            None => Ok(Exit::of_many(done, &score.exits)),
+            None => Ok(Exit::from_outcomes(done, &totals.exits)),
         }
     }
 
-    async fn load(&self, (item, _room): Loading) -> Loaded {
-        let Item { key, values, is_all, context, place, source_bytes, .. } = item;
+    async fn load(&self, (item, _permit): BudgetedItem) -> KeyResult {
+        let Item {
+            key, values, is_complete: is_all, context, position: place, source_bytes, ..
+        } = item;
         let mut is_capped = false;
         let outcome = async {
             let mut values = match values {
-                Values::Here(values) => values,
+                Values::InMemory(values) => values,
                 Values::File(file) => vec![read_file(&file).await?.into()],
-                Values::Bad(failure) => return Err(failure),
+                Values::Invalid(failure) => return Err(failure),
             };
-            is_capped = self.target.admit(&mut values, self.how.cap_ttl)?;
+            is_capped = self.target.admit(&mut values, self.options.cap_ttl)?;
             if values.is_empty() {
-                return Ok(Done::Expired);
+                return Ok(KeyOutcome::Expired);
             }
-            if self.how.integers.sum_integers {
+            if self.options.integers.sum_integers {
                 sum_integers(&mut values)?;
             }
             values.sort();
@@ -351,7 +360,7 @@ impl Loader<'_> {
             self.store(&key, &values, is_all, context.as_ref()).await
         };
         let outcome = outcome.await;
-        Loaded { key, place, source_bytes, is_capped, outcome }
+        KeyResult { key, place, source_bytes, is_capped, outcome }
     }
 
     /// Stores these values under a key. If `is_all` is set, the key ends up with no other values.
@@ -361,21 +370,28 @@ impl Loader<'_> {
         values: &[Value],
         is_all: bool,
         context: Option<&Bytes>,
-    ) -> Result<Done, Failure> {
+    ) -> Result<KeyOutcome, Failure> {
         let bytes = values.iter().map(|value| value.bytes.len() as u64).sum();
         let (now_ms, keeps_siblings) = (self.target.now_ms(), self.target.keeps_siblings());
-        let protects_counters = !self.how.integers.plain_integers;
-        let wanted =
-            Wanted { key, values, is_all, context, now_ms, keeps_siblings, protects_counters };
+        let protects_counters = !self.options.integers.plain_integers;
+        let desired = DesiredState {
+            key,
+            values,
+            is_complete: is_all,
+            context,
+            now_ms,
+            keeps_siblings,
+            protects_counters,
+        };
         // A dumped counter that is written blindly would be summed with the original when it returns.
         let may_be_counter = protects_counters
             && keeps_siblings
             && context.is_some()
             && values.iter().any(|value| counter::integer(&value.bytes).is_some());
         let may_write_blind = self.may_write_blind() && !may_be_counter;
-        let replaces = self.how.on_conflict == OnConflict::Replace;
-        'rounds: for round in 0..ROUNDS {
-            let (found, proven, is_blind) = match self.look(key).await {
+        let replaces = self.options.on_conflict == OnConflict::Replace;
+        'rounds: for round in 0..ATTEMPTS_MAX {
+            let (found, proven, is_blind) = match self.read_current(key).await {
                 Ok((found, proven)) => (found, proven, false),
                 // With all replicas down, fallbacks accept a write but cannot prove a key absent.
                 Err(failure) if failure.code() == "QUORUM_UNMET" && may_write_blind => {
@@ -383,18 +399,18 @@ impl Loader<'_> {
                 }
                 Err(failure) => return Err(failure),
             };
-            let puts = match todo(self.how.on_conflict, &found, proven, &wanted) {
-                Todo::Skip => return Ok(Done::Skipped),
-                Todo::NeedsSiblings => {
+            let puts = match plan_key(self.options.on_conflict, &found, proven, &desired) {
+                KeyAction::Skip => return Ok(KeyOutcome::Skipped),
+                KeyAction::NeedsSiblings => {
                     return Err(self.target.siblings_unsupported(key, values.len()));
                 }
-                Todo::InflatesCounter => return Err(inflates_counter(key)),
-                Todo::Nothing if replaces && found.siblings.len() > values.len() => {
-                    return Err(replaced_none(key));
+                KeyAction::InflatesCounter => return Err(counter_inflation_error(key)),
+                KeyAction::UpToDate if replaces && found.siblings.len() > values.len() => {
+                    return Err(not_replaced_error(key));
                 }
-                Todo::Nothing if round == 0 => return Ok(Done::Unchanged(bytes)),
-                Todo::Nothing => return Ok(Done::Stored(bytes)),
-                Todo::Put(puts) => puts,
+                KeyAction::UpToDate if round == 0 => return Ok(KeyOutcome::Unchanged(bytes)),
+                KeyAction::UpToDate => return Ok(KeyOutcome::Stored(bytes)),
+                KeyAction::Put(puts) => puts,
             };
             // In a linearizable keyspace a context makes the put conditional, but an absent key may
             // have none.
@@ -406,7 +422,9 @@ impl Loader<'_> {
             for put in puts {
                 siblings = match self.put(key, put, only_if).await {
                     // Another client wrote the key after it was read.
-                    Err(failure) if failure.code() == "CONDITION_FAILED" && round + 1 < ROUNDS => {
+                    Err(failure)
+                        if failure.code() == "CONDITION_FAILED" && round + 1 < ATTEMPTS_MAX =>
+                    {
                         continue 'rounds;
                     }
                     outcome => outcome?,
@@ -415,10 +433,15 @@ impl Loader<'_> {
             // More siblings than were written means that another client wrote the key after it was
             // read.
             if !replaces || siblings <= values.len() {
-                return Ok(if is_blind { Done::StoredBlind(bytes) } else { Done::Stored(bytes) });
+                return Ok(if is_blind {
+                    KeyOutcome::StoredBlind(bytes)
+                } else {
+                    KeyOutcome::Stored(bytes)
+                });
             }
         }
-        let what = format!("{} has siblings because other clients keep writing to it", key::show(key));
+        let what =
+            format!("{} has siblings because other clients keep writing to it", key::show(key));
         Err(Failure::new(Exit::Conflict, "SIBLINGS", what)
             .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
@@ -427,19 +450,20 @@ impl Loader<'_> {
     /// and must not displace a value that `--on-conflict` protects.
     fn may_write_blind(&self) -> bool {
         let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
-        let is_allowed = match self.how.on_conflict {
+        let is_allowed = match self.options.on_conflict {
             OnConflict::Replace => true,
             OnConflict::Sibling => self.target.keeps_siblings(),
             OnConflict::Skip => false,
         };
-        is_allowed && strict(&self.how.quorum).map_or(is_sloppy, |strict| !strict)
+        is_allowed && strict_override(&self.options.quorum).map_or(is_sloppy, |strict| !strict)
     }
 
     /// Reads a key. Also returns whether its values are on as many replicas as a put would require.
-    async fn look(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
+    async fn read_current(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let (reply, proven) = self.read(key).await?;
         // A linearizable read only returns what a majority holds, but does not list the replicas.
-        let is_majority = self.target.is_linearizable() && self.proof.w <= self.target.keyspace.w;
+        let is_majority =
+            self.target.is_linearizable() && self.skip_quorum.w <= self.target.keyspace.w;
         Ok((reply, proven || is_majority))
     }
 
@@ -448,16 +472,16 @@ impl Loader<'_> {
             && let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
         {
             reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
-            return Ok((reply, outcome.held_by >= self.proof.w));
+            return Ok((reply, outcome.held_by >= self.skip_quorum.w));
         }
         // Boxed, like the put below, because few keys take this path and it would enlarge every
         // future.
-        Box::pin(self.look_alone(key)).await
+        Box::pin(self.read_unbatched(key)).await
     }
 
-    async fn look_alone(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
-        let _place = self.alone.acquire().await;
-        let Proof { r, w } = self.proof;
+    async fn read_unbatched(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
+        let _permit = self.unbatched_permits.acquire().await;
+        let SkipQuorum { r, w } = self.skip_quorum;
         match fetch(self.settings, self.connection, key, Some(r), true).await {
             Ok(reply) => {
                 // A response from a fallback does not prove that a value is stored.
@@ -468,29 +492,29 @@ impl Loader<'_> {
             Err(failure) if failure.code() == "QUORUM_UNMET" && !self.target.is_linearizable() => {}
             Err(failure) => return Err(failure),
         }
-        Ok((current(self.settings, self.connection, key).await?.reply, false))
+        Ok((read_current(self.settings, self.connection, key).await?.reply, false))
     }
 
     /// Sends a put and returns the key's resulting number of siblings.
     async fn put(&self, key: &Bytes, put: Put, only_if: OnlyIf) -> Result<usize, Failure> {
-        let Put { value, expiry, context, instead, request_id } = put;
+        let Put { value, expiry, context, fallback_context: instead, request_id } = put;
         let put = |context: Bytes| async {
-            let (settings, quorum) = (self.settings, &self.how.quorum);
+            let (settings, quorum) = (self.settings, &self.options.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let batcher = batcher::request(settings, key, what, only_if, quorum);
+            let batcher = batcher::put_request(settings, key, what, only_if, quorum);
             let retry = match self.batcher.put(batcher, expiry).await {
-                Batched::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
-                Batched::Done(put_outcome::Outcome::Failed(detail)) => {
+                BatchOutcome::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
+                BatchOutcome::Done(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);
-                    return Err(Failure::of_status(&status, &format!("put {}", key::show(key))));
+                    return Err(Failure::from_status(&status, &format!("put {}", key::show(key))));
                 }
-                Batched::NotSent => false,
-                Batched::Unknown => true,
+                BatchOutcome::NotSent => false,
+                BatchOutcome::Unknown => true,
             };
-            let _place = self.alone.acquire().await;
-            let write = Writing::new(key, (value, context), self.target.ttl_ms(expiry))?;
-            let write = Writing { request_id, only_if, retry, ..write };
+            let _permit = self.unbatched_permits.acquire().await;
+            let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
+            let write = PutParams { request_id, only_if, retry, ..write };
             Box::pin(send(settings, self.connection, write, quorum)).await
         };
         let reply = match (put(context).await, instead) {
@@ -506,7 +530,7 @@ fn is_full(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
 }
 
-fn inflates_counter(key: &[u8]) -> Failure {
+fn counter_inflation_error(key: &[u8]) -> Failure {
     let what = format!("{} may be a counter, and loading it would change its sum", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("the load has to keep the current integer, and the next increment would sum both")
@@ -517,7 +541,7 @@ fn inflates_counter(key: &[u8]) -> Failure {
         )
 }
 
-fn replaced_none(key: &[u8]) -> Failure {
+fn not_replaced_error(key: &[u8]) -> Failure {
     let what = format!("{} has other values, which were not replaced", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("an adjacent line is unreadable and may contain one of those values")
@@ -526,7 +550,7 @@ fn replaced_none(key: &[u8]) -> Failure {
 
 /// Totals for all keys of a load.
 #[derive(Default)]
-struct Score {
+struct LoadTotals {
     tally: Tally,
     /// Number of keys skipped because all their values had expired.
     expired: u64,
@@ -539,21 +563,26 @@ struct Score {
     unreachable: usize,
 }
 
-impl Score {
+impl LoadTotals {
     /// Records a key's outcome. Returns a failure report if the key failed.
-    fn count(&mut self, loaded: &Loaded) -> Option<Unloaded> {
+    fn count(&mut self, loaded: &KeyResult) -> Option<FailedKey> {
         self.tally.source_bytes += loaded.source_bytes;
         match &loaded.outcome {
-            Ok(Done::Skipped) => self.tally.skipped += 1,
-            Ok(Done::Expired) => {
+            Ok(KeyOutcome::Skipped) => self.tally.skipped += 1,
+            Ok(KeyOutcome::Expired) => {
                 self.tally.skipped += 1;
                 self.expired += 1;
             }
-            Ok(Done::Stored(bytes) | Done::StoredBlind(bytes) | Done::Unchanged(bytes)) => {
-                self.blind += u64::from(matches!(loaded.outcome, Ok(Done::StoredBlind(_))));
+            Ok(
+                KeyOutcome::Stored(bytes)
+                | KeyOutcome::StoredBlind(bytes)
+                | KeyOutcome::Unchanged(bytes),
+            ) => {
+                self.blind += u64::from(matches!(loaded.outcome, Ok(KeyOutcome::StoredBlind(_))));
                 self.tally.keys += 1;
                 self.tally.bytes += bytes;
-                self.tally.unchanged += u64::from(matches!(loaded.outcome, Ok(Done::Unchanged(_))));
+                self.tally.unchanged +=
+                    u64::from(matches!(loaded.outcome, Ok(KeyOutcome::Unchanged(_))));
                 self.capped += u64::from(loaded.is_capped);
                 self.unreachable = 0;
             }
@@ -561,7 +590,7 @@ impl Score {
                 self.tally.failed += 1;
                 self.exits.push(failure.exit);
                 self.unreachable += usize::from(failure.exit == Exit::Unreachable);
-                return Some(report(loaded, failure));
+                return Some(failure_report(loaded, failure));
             }
         }
         None
@@ -570,36 +599,36 @@ impl Score {
 
 /// Per-key queues that let different keys load concurrently while items with the same key stay in
 /// source order.
-struct Turns<T> {
+struct KeyQueues<T> {
     /// The items queued behind each key in flight.
-    after: HashMap<Bytes, VecDeque<T>>,
+    queues: HashMap<Bytes, VecDeque<T>>,
     waiting: usize,
 }
 
-impl<T> Default for Turns<T> {
+impl<T> Default for KeyQueues<T> {
     fn default() -> Self {
-        Self { after: HashMap::new(), waiting: 0 }
+        Self { queues: HashMap::new(), waiting: 0 }
     }
 }
 
-impl<T> Turns<T> {
+impl<T> KeyQueues<T> {
     /// Returns the item if it can start immediately, and otherwise queues it.
     fn enter(&mut self, key: Bytes, item: T) -> Option<T> {
-        if let Some(after) = self.after.get_mut(&key) {
+        if let Some(after) = self.queues.get_mut(&key) {
             after.push_back(item);
             self.waiting += 1;
             return None;
         }
-        self.after.insert(key, VecDeque::new());
+        self.queues.insert(key, VecDeque::new());
         Some(item)
     }
 
     /// Marks the key's current item as finished and returns the next one, if any.
     fn leave(&mut self, key: &Bytes) -> Option<T> {
-        let next = self.after.get_mut(key)?.pop_front();
+        let next = self.queues.get_mut(key)?.pop_front();
         match next {
             Some(_) => self.waiting -= 1,
-            None => drop(self.after.remove(key)),
+            None => drop(self.queues.remove(key)),
         }
         next
     }
@@ -611,18 +640,18 @@ async fn read_file(file: &TreeFile) -> Result<Bytes, Failure> {
     read.map(Bytes::from).map_err(|error| Failure::file(&file.path, &error))
 }
 
-fn report(loaded: &Loaded, failure: &Failure) -> Unloaded {
+fn failure_report(loaded: &KeyResult, failure: &Failure) -> FailedKey {
     let (line, file) = match &loaded.place {
-        Place::Line(number) => (Some(*number), None),
-        Place::File(path) => (None, Some(path.display().to_string())),
+        SourcePosition::Line(number) => (Some(*number), None),
+        SourcePosition::File(path) => (None, Some(path.display().to_string())),
     };
-    Unloaded {
+    FailedKey {
         error: failure.code(),
         key: key::show(&loaded.key),
         key_b64: value::base64(&loaded.key),
         line,
         file,
-        words: failure.explained(),
+        words: failure.details(),
     }
 }
 
@@ -631,7 +660,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_of_the_reader_is_not_taken_for_the_end_of_the_source() {
+    fn reader_panic_is_not_mistaken_for_end_of_input() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let next = runtime.block_on(async {
             let faulty = std::iter::once_with(|| panic!("simulated reader panic"));
@@ -641,15 +670,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_one_key_is_done_in_order_and_holds_nobody_up() {
+    fn items_of_one_key_run_in_order_without_blocking_other_keys() {
         let [a, b] = ["a", "b"].map(Bytes::from);
-        let mut turns = Turns::default();
-        assert_eq!(turns.enter(a.clone(), 1), Some(1));
-        assert_eq!((turns.enter(a.clone(), 2), turns.enter(a.clone(), 3)), (None, None));
-        assert_eq!((turns.enter(b.clone(), 4), turns.waiting), (Some(4), 2));
-        assert_eq!((turns.leave(&a), turns.leave(&b)), (Some(2), None));
-        assert_eq!((turns.leave(&a), turns.leave(&a), turns.waiting), (Some(3), None, 0));
-        assert_eq!(turns.enter(a, 5), Some(5));
-        assert_eq!(turns.after.len(), 1, "finished keys must be removed");
+        let mut queues = KeyQueues::default();
+        assert_eq!(queues.enter(a.clone(), 1), Some(1));
+        assert_eq!((queues.enter(a.clone(), 2), queues.enter(a.clone(), 3)), (None, None));
+        assert_eq!((queues.enter(b.clone(), 4), queues.waiting), (Some(4), 2));
+        assert_eq!((queues.leave(&a), queues.leave(&b)), (Some(2), None));
+        assert_eq!((queues.leave(&a), queues.leave(&a), queues.waiting), (Some(3), None, 0));
+        assert_eq!(queues.enter(a, 5), Some(5));
+        assert_eq!(queues.queues.len(), 1, "finished keys must be removed");
     }
 }

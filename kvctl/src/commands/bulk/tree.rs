@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 pub(crate) struct TreeFile {
     pub path: PathBuf,
     /// The path relative to the root of the tree.
-    pub below: Vec<u8>,
+    pub relative_path: Vec<u8>,
     pub length: u64,
 }
 
@@ -32,22 +32,22 @@ pub(crate) fn walk(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
                 let path = entry.path();
                 let below = path.strip_prefix(folder).unwrap_or(&path).to_owned();
                 found.push(TreeFile {
-                    below: below.into_os_string().into_vec(),
+                    relative_path: below.into_os_string().into_vec(),
                     length: entry.metadata().map_err(failed)?.len(),
                     path,
                 });
             }
         }
     }
-    found.sort_by(|a, b| a.below.cmp(&b.below));
+    found.sort_by(|a, b| a.relative_path.cmp(&b.relative_path));
     Ok(found)
 }
 
 /// Writes a file at the given relative path under `folder`, creating parent directories as needed.
 pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Failure> {
-    let relative = inside(below)?;
+    let relative = safe_relative_path(below)?;
     let path = folder.join(relative);
-    make_folders(folder, relative)?;
+    create_parent_dirs(folder, relative)?;
     if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
         return Err(Failure::file(&path, &io::Error::other("exists and is not a file")));
     }
@@ -55,12 +55,15 @@ pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Fai
 }
 
 /// Converts a key to a relative path. Fails if the path would escape the directory.
-fn inside(below: &[u8]) -> Result<&Path, Failure> {
+fn safe_relative_path(below: &[u8]) -> Result<&Path, Failure> {
     let refused = |why: &str| {
         Err(Failure::new(
             crate::exit::Exit::Refused,
             "KEY_NOT_A_PATH",
-            format!("key {} is not a valid path inside the directory: {why}", crate::key::show(below)),
+            format!(
+                "key {} is not a valid path inside the directory: {why}",
+                crate::key::show(below)
+            ),
         ))
     };
     if below.contains(&0) {
@@ -80,7 +83,7 @@ fn inside(below: &[u8]) -> Result<&Path, Failure> {
 
 /// Creates the parent directories one by one, rejecting symbolic links because they could escape
 /// the tree.
-fn make_folders(folder: &Path, relative: &Path) -> Result<(), Failure> {
+fn create_parent_dirs(folder: &Path, relative: &Path) -> Result<(), Failure> {
     let mut path = folder.to_owned();
     fs::create_dir_all(&path).map_err(|error| Failure::file(&path, &error))?;
     for component in relative.parent().into_iter().flat_map(Path::components) {
@@ -102,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_below_a_directory_is_found_there() {
+    fn written_files_are_found_by_walk() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), b"b/c", b"1").unwrap();
         write(folder.path(), b"a", b"").unwrap();
@@ -111,7 +114,7 @@ mod tests {
         let found: Vec<_> = walk(folder.path())
             .unwrap()
             .into_iter()
-            .map(|file| (file.below, file.length))
+            .map(|file| (file.relative_path, file.length))
             .collect();
         assert_eq!(found, [(b"a".to_vec(), 0), (b"b/c".to_vec(), 1), (b"b/\xff".to_vec(), 2)]);
     }

@@ -10,7 +10,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::poller::Poller;
 use proto::duration;
 use proto::format::counted;
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The result of one rule in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Finding {
+struct RuleResult {
     rule: String,
     ok: bool,
     reason: String,
@@ -30,12 +30,12 @@ struct Finding {
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Report {
     ok: bool,
-    rules: Vec<Finding>,
+    rules: Vec<RuleResult>,
 }
 
 /// The cluster state that the rules are evaluated against. Only the parts that the rules need are
 /// fetched.
-struct Facts {
+struct CheckInputs {
     view: ClusterView,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
@@ -54,38 +54,43 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Check,
 ) -> Result<Exit, Failure> {
-    let mut poller = Poller::from_the_start(settings.wait_timeout);
+    let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     loop {
-        let facts = gather(connection, &args.require).await;
+        let facts = fetch_inputs(connection, &args.require).await;
         let facts = match args.wait {
-            true => poller.bear(connection, facts).await?,
+            true => poller.tolerate(connection, facts).await?,
             false => Some(facts?),
         };
-        let findings = facts.as_ref().map(|facts| judge_all(facts, &args.require)).transpose()?;
+        let findings =
+            facts.as_ref().map(|facts| evaluate_all(facts, &args.require)).transpose()?;
         let ok = findings.iter().flatten().all(|finding| finding.ok) && findings.is_some();
         if !ok && args.wait && poller.pause().await {
             continue;
         }
         return match (facts, findings) {
             (Some(facts), Some(findings)) => print(settings, &facts.view, findings),
-            _ => Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", "no node responded before the timeout")
-                .why(poller.unanswered())),
+            _ => Err(Failure::new(
+                Exit::TimedOut,
+                "WAIT_TIMED_OUT",
+                "no node responded before the timeout",
+            )
+            .why(poller.last_error())),
         };
     }
 }
 
-async fn gather(connection: &Connection, rules: &[Rule]) -> Result<Facts, Failure> {
+async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckInputs, Failure> {
     let view = fresh_view::view(connection).await?;
-    let needs = |wanted: fn(&Rule) -> bool| rules.iter().any(wanted);
+    let needs = |required: fn(&Rule) -> bool| rules.iter().any(required);
     let safety = match needs(|rule| matches!(rule, Rule::SafeToStop(_))) {
-        true => safety::of_nodes(connection).await?.nodes,
+        true => safety::fetch_node_safety(connection).await?.nodes,
         false => Vec::new(),
     };
     let margins = match needs(|rule| matches!(rule, Rule::Margin(_))) {
         true => margins(connection, &view).await?,
         false => Vec::new(),
     };
-    Ok(Facts { view, safety, margins })
+    Ok(CheckInputs { view, safety, margins })
 }
 
 /// Returns the margin of each keyspace. Older kvd versions do not report margins, and report live
@@ -102,7 +107,7 @@ async fn margins(connection: &Connection, view: &ClusterView) -> Result<Vec<Marg
         let live: Vec<u32> = match keyspace.name.as_str() {
             "default" => view.live_copies.iter().map(|live| u32::from(*live)).collect(),
             name => {
-                let reply = ring::partitions(connection, name, None).await?;
+                let reply = ring::fetch_partitions(connection, name, None).await?;
                 reply.partitions.iter().map(|partition| partition.live).collect()
             }
         };
@@ -121,63 +126,67 @@ fn margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
     })
 }
 
-fn judge_all(facts: &Facts, rules: &[Rule]) -> Result<Vec<Finding>, Failure> {
+fn evaluate_all(facts: &CheckInputs, rules: &[Rule]) -> Result<Vec<RuleResult>, Failure> {
     let finding = |rule: &Rule| {
-        let (ok, reason) = judge(facts, rule)?;
-        Ok(Finding { rule: rule.to_string(), ok, reason })
+        let (ok, reason) = evaluate(facts, rule)?;
+        Ok(RuleResult { rule: rule.to_string(), ok, reason })
     };
     rules.iter().map(finding).collect()
 }
 
-fn judge(facts: &Facts, rule: &Rule) -> Result<(bool, String), Failure> {
+fn evaluate(facts: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {
     let view = &facts.view;
     if let Rule::SafeToStop(node) = rule {
         nodes::find(view, node)?;
     }
     // All other rules depend on an accurate list of the nodes that are up.
     if !matches!(rule, Rule::RingAgreed | Rule::NoOps)
-        && let Some(doubt) = fresh_view::doubt(view)
+        && let Some(doubt) = fresh_view::unreliable_nodes(view)
     {
         return Ok((false, doubt));
     }
     Ok(match rule {
-        Rule::Healthy => healthy(view),
+        Rule::Healthy => check_health(view),
         Rule::RingAgreed => {
-            let (agreed, up) = (agreed(view), up(view));
+            let (agreed, up) = (count_agreeing(view), count_up(view));
             (agreed >= up, format!("agreed by {agreed} of {up} live nodes"))
         }
-        Rule::Margin(wanted) => margin_of(&facts.margins, *wanted),
-        Rule::Lag(limit) => {
-            of_nodes(view, |node| lags(view, node, *limit), "every node's lag is within the limit")
-        }
-        Rule::Checked(limit) => of_nodes(
+        Rule::Margin(required) => check_margin(&facts.margins, *required),
+        Rule::Lag(limit) => check_each_node(
             view,
-            |node| unchecked(view, node, *limit),
+            |node| lag_violation(view, node, *limit),
+            "every node's lag is within the limit",
+        ),
+        Rule::Checked(limit) => check_each_node(
+            view,
+            |node| sync_check_violation(view, node, *limit),
             "every node was verified in sync within the limit",
         ),
         Rule::NoOps => match view.ops.as_slice() {
             // Other nodes may know of an operation that the connected node has not seen yet.
-            [] if agreed(view) < up(view) => (false, "nodes disagree about the ring".to_owned()),
+            [] if count_agreeing(view) < count_up(view) => {
+                (false, "nodes disagree about the ring".to_owned())
+            }
             [] => (true, "no operation is in progress".to_owned()),
             ops => {
                 let ids: Vec<&str> = ops.iter().map(|op| op.id.as_str()).collect();
                 (false, format!("in progress: {}", ids.join(", ")))
             }
         },
-        Rule::SafeToStop(node) => safe_to_stop(facts, node)?,
+        Rule::SafeToStop(node) => check_safe_to_stop(facts, node)?,
     })
 }
 
-fn up(view: &ClusterView) -> usize {
+fn count_up(view: &ClusterView) -> usize {
     view.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
 }
 
 /// Returns the number of live nodes that report the same ring as the connected node.
-fn agreed(view: &ClusterView) -> usize {
+fn count_agreeing(view: &ClusterView) -> usize {
     view.layout_agreed as usize
 }
 
-fn healthy(view: &ClusterView) -> (bool, String) {
+fn check_health(view: &ClusterView) -> (bool, String) {
     let verdict = view.verdict.clone().unwrap_or_default();
     let reason = match verdict.impact.as_str() {
         "" => verdict.headline.clone(),
@@ -186,7 +195,7 @@ fn healthy(view: &ClusterView) -> (bool, String) {
     (verdict.level() == Level::Ok, reason)
 }
 
-fn margin_of(margins: &[Margin], wanted: u32) -> (bool, String) {
+fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
     let Some(worst) = margins.iter().min_by_key(|margin| margin.spare) else {
         return (false, "the number of live replicas is unknown".to_owned());
     };
@@ -200,14 +209,14 @@ fn margin_of(margins: &[Margin], wanted: u32) -> (bool, String) {
         }
         spare => format!("{keyspace} #{partition} has a margin of {spare}"),
     };
-    (*spare >= i64::from(wanted), reason)
+    (*spare >= i64::from(required), reason)
 }
 
 /// Evaluates a per-node rule. If it fails, the reason lists each failing node and its problem.
-fn of_nodes(
+fn check_each_node(
     view: &ClusterView,
     lacking: impl Fn(&NodeView) -> Option<String>,
-    so: &str,
+    pass_reason: &str,
 ) -> (bool, String) {
     let lacking: Vec<String> = view
         .nodes
@@ -215,14 +224,14 @@ fn of_nodes(
         .filter_map(|node| lacking(node).map(|what| format!("{} {what}", node.name)))
         .collect();
     match lacking.is_empty() {
-        true => (true, so.to_owned()),
+        true => (true, pass_reason.to_owned()),
         false => (false, lacking.join(", ")),
     }
 }
 
 /// Describes a node's lag if it reaches `limit`. Unknown lag also fails, because the node may be
 /// missing any write.
-fn lags(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
+fn lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
     match lag::millis(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
@@ -232,7 +241,7 @@ fn lags(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> 
     }
 }
 
-fn unchecked(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
+fn sync_check_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     // A single node has no peers to compare with.
     if view.nodes.len() == 1 {
         return None;
@@ -241,19 +250,22 @@ fn unchecked(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<Str
         0 => Some("has never been verified in sync with all its peers".to_owned()),
         at => {
             let age = Duration::from_millis(view.observed_at_ms.saturating_sub(at));
-            (age >= limit).then(|| format!("was last verified in sync {} ago", duration::format(age)))
+            (age >= limit)
+                .then(|| format!("was last verified in sync {} ago", duration::format(age)))
         }
     }
 }
 
-fn safe_to_stop(facts: &Facts, name: &str) -> Result<(bool, String), Failure> {
+fn check_safe_to_stop(facts: &CheckInputs, name: &str) -> Result<(bool, String), Failure> {
     nodes::find(&facts.view, name)?;
     let Some(safety) = facts.safety.iter().find(|safety| safety.node == name) else {
         return Ok((false, format!("no safety information is available for {name}")));
     };
     Ok(match safety {
         NodeSafety { down: true, .. } => (true, format!("{name} is already down")),
-        NodeSafety { safe: true, .. } => (true, "every partition would still meet R and W".to_owned()),
+        NodeSafety { safe: true, .. } => {
+            (true, "every partition would still meet R and W".to_owned())
+        }
         NodeSafety { partitions, keyspaces, .. } => {
             let count = counted(u64::from(*partitions), "partition");
             let reason = format!("{count} would be below R or W in {}", keyspaces.join(", "));
@@ -262,25 +274,25 @@ fn safe_to_stop(facts: &Facts, name: &str) -> Result<(bool, String), Failure> {
     })
 }
 
-fn print(settings: &Settings, view: &ClusterView, rules: Vec<Finding>) -> Result<Exit, Failure> {
+fn print(settings: &Settings, view: &ClusterView, rules: Vec<RuleResult>) -> Result<Exit, Failure> {
     let mut table = Table::new(&["RULE", "OK", "REASON"]);
     for finding in &rules {
-        let ok = if finding.ok { "yes".into() } else { Cell::toned("no", Tone::Alarm) };
+        let ok = if finding.ok { "yes".into() } else { Cell::with_tone("no", Tone::Alarm) };
         table.row(vec![finding.rule.as_str().into(), ok, finding.reason.as_str().into()]);
     }
     let ok = rules.iter().all(|finding| finding.ok);
     let failed = rules.iter().filter(|finding| !finding.ok);
-    let answer = Answer {
+    let answer = CommandResult {
         names: failed.map(|finding| finding.rule.clone()).collect(),
-        envelope: &Envelope::of_view("kvctl.check/v1", view, Report { ok, rules }),
+        envelope: &Envelope::from_view("kvctl.check/v1", view, Report { ok, rules }),
         heading: String::new(),
         table,
     };
     // The exit code reports the result even if the output cannot be written.
     if let Err(unwritten) = answer.print(settings) {
-        unwritten.report(settings.shape());
+        unwritten.report(settings.error_format());
     }
-    Ok(if ok { Exit::Ok } else { Exit::No })
+    Ok(if ok { Exit::Ok } else { Exit::NegativeResult })
 }
 
 #[cfg(test)]
@@ -289,7 +301,7 @@ mod tests {
     use crate::args::rule::parse_rule;
     use proto::v1::{Lag, OpSummary, Verdict};
 
-    fn facts(node: NodeView) -> Facts {
+    fn facts(node: NodeView) -> CheckInputs {
         let node = NodeView { name: "n1".into(), state: NodeState::Up as i32, ..node };
         let other = NodeView { name: "n2".into(), state: NodeState::Down as i32, ..node.clone() };
         let view = ClusterView {
@@ -304,60 +316,66 @@ mod tests {
             }),
             ..Default::default()
         };
-        Facts { view, safety: Vec::new(), margins: Vec::new() }
+        CheckInputs { view, safety: Vec::new(), margins: Vec::new() }
     }
 
-    fn found(facts: &Facts, rule: &str) -> (bool, String) {
-        judge(facts, &parse_rule(rule).unwrap()).unwrap()
+    fn evaluate_rule(facts: &CheckInputs, rule: &str) -> (bool, String) {
+        evaluate(facts, &parse_rule(rule).unwrap()).unwrap()
     }
 
     #[test]
-    fn health_agreement_and_rest_are_as_the_view_says() {
+    fn health_ring_and_ops_rules_follow_the_view() {
         let mut facts = facts(NodeView::default());
-        assert_eq!(found(&facts, "healthy"), (false, "n2 down 12s: reads ok".into()));
-        assert_eq!(found(&facts, "ring-agreed"), (true, "agreed by 1 of 1 live nodes".into()));
-        assert!(found(&facts, "no-ops").0);
+        assert_eq!(evaluate_rule(&facts, "healthy"), (false, "n2 down 12s: reads ok".into()));
+        assert_eq!(
+            evaluate_rule(&facts, "ring-agreed"),
+            (true, "agreed by 1 of 1 live nodes".into())
+        );
+        assert!(evaluate_rule(&facts, "no-ops").0);
         facts.view.layout_agreed = 0;
-        assert!(!found(&facts, "ring-agreed").0);
+        assert!(!evaluate_rule(&facts, "ring-agreed").0);
         facts.view.ops = vec![OpSummary { id: "op-1".into(), ..Default::default() }];
-        assert_eq!(found(&facts, "no-ops"), (false, "in progress: op-1".into()));
+        assert_eq!(evaluate_rule(&facts, "no-ops"), (false, "in progress: op-1".into()));
     }
 
     #[test]
-    fn lag_that_is_not_known_is_no_pass() {
+    fn unknown_lag_fails_the_rule() {
         let lag = |since_ms, more| {
             let lag = Some(Lag { since_ms, more, checked_at_ms: 40_000, ..Default::default() });
             facts(NodeView { lag, ..Default::default() })
         };
-        assert!(found(&lag(0, false), "lag<10s").0);
-        assert!(found(&lag(95_000, false), "lag<10s").0);
-        assert!(!found(&lag(90_000, false), "lag<10s").0);
-        assert!(!found(&lag(95_000, true), "lag<10s").0, "the actual lag may be higher");
-        assert!(!found(&lag(0, true), "lag<10s").0);
-        assert!(!found(&facts(NodeView::default()), "lag<10s").0);
-        assert!(found(&lag(0, false), "checked<61s").0);
-        let (ok, reason) = found(&lag(0, false), "checked<1m");
+        assert!(evaluate_rule(&lag(0, false), "lag<10s").0);
+        assert!(evaluate_rule(&lag(95_000, false), "lag<10s").0);
+        assert!(!evaluate_rule(&lag(90_000, false), "lag<10s").0);
+        assert!(!evaluate_rule(&lag(95_000, true), "lag<10s").0, "the actual lag may be higher");
+        assert!(!evaluate_rule(&lag(0, true), "lag<10s").0);
+        assert!(!evaluate_rule(&facts(NodeView::default()), "lag<10s").0);
+        assert!(evaluate_rule(&lag(0, false), "checked<61s").0);
+        let (ok, reason) = evaluate_rule(&lag(0, false), "checked<1m");
         assert!(!ok && reason.contains("n1 was last verified in sync 1m00s ago"), "{reason}");
     }
 
     #[test]
-    fn the_margin_is_that_of_the_worst_partition_of_any_keyspace() {
+    fn margin_is_the_minimum_over_all_keyspaces_and_partitions() {
         let keyspace =
             |name: &str, w| Keyspace { name: name.into(), n: 3, r: 2, w, ..Default::default() };
         let mut facts = facts(NodeView::default());
-        assert!(!found(&facts, "margin>=0").0, "an unknown margin must fail");
+        assert!(!evaluate_rule(&facts, "margin>=0").0, "an unknown margin must fail");
         facts.margins.extend(margin(&keyspace("default", 2), &[3, 2, 3]));
-        assert_eq!(found(&facts, "margin>=0"), (true, "default #1 has a margin of 0".into()));
-        assert!(!found(&facts, "margin>=1").0);
+        assert_eq!(
+            evaluate_rule(&facts, "margin>=0"),
+            (true, "default #1 has a margin of 0".into())
+        );
+        assert!(!evaluate_rule(&facts, "margin>=1").0);
         facts.margins.extend(margin(&keyspace("billing", 3), &[2, 3, 3]));
         assert_eq!(
-            found(&facts, "margin>=0"),
+            evaluate_rule(&facts, "margin>=0"),
             (false, "billing #0 has 1 too few live replicas for R and W".into())
         );
     }
 
     #[test]
-    fn a_node_may_be_stopped_if_nothing_falls_below() {
+    fn node_is_safe_to_stop_if_all_quorums_remain() {
         let mut facts = facts(NodeView::default());
         let safety = |down, safe, partitions| NodeSafety {
             node: "n1".into(),
@@ -366,15 +384,15 @@ mod tests {
             partitions,
             keyspaces: vec!["default".into()],
         };
-        assert!(!found(&facts, "safe-to-stop:n1").0, "unknown safety must fail");
+        assert!(!evaluate_rule(&facts, "safe-to-stop:n1").0, "unknown safety must fail");
         facts.safety = vec![safety(false, false, 7)];
         let expected = (false, "7 partitions would be below R or W in default".to_owned());
-        assert_eq!(found(&facts, "safe-to-stop:n1"), expected);
+        assert_eq!(evaluate_rule(&facts, "safe-to-stop:n1"), expected);
         facts.safety = vec![safety(false, true, 0)];
-        assert!(found(&facts, "safe-to-stop:n1").0);
+        assert!(evaluate_rule(&facts, "safe-to-stop:n1").0);
         facts.safety = vec![safety(true, false, 0)];
-        assert!(found(&facts, "safe-to-stop:n1").0);
-        let unknown = judge(&facts, &parse_rule("safe-to-stop:n9").unwrap());
+        assert!(evaluate_rule(&facts, "safe-to-stop:n1").0);
+        let unknown = evaluate(&facts, &parse_rule("safe-to-stop:n9").unwrap());
         assert_eq!(unknown.unwrap_err().exit, Exit::NotFound);
     }
 }

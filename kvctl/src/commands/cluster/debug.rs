@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 /// Commands that are run once, because any node reports for the whole cluster.
-const OF_THE_CLUSTER: [&str; 16] = [
+const CLUSTER_COMMANDS: [&str; 16] = [
     "version",
     "nodes list",
     "ring views",
@@ -39,21 +39,21 @@ const OF_THE_CLUSTER: [&str; 16] = [
 ];
 
 /// Commands that are run against each node, because nodes may disagree.
-const OF_A_NODE: [&str; 2] = ["status", "events"];
+const PER_NODE_COMMANDS: [&str; 2] = ["status", "events"];
 
 /// Timeout for each command or metrics request.
-const QUESTION_MAX: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The diagnostics bundle in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Bundle {
-    answers: Vec<Told>,
+    answers: Vec<CommandOutput>,
     metrics: Vec<Metrics>,
 }
 
 /// The output of one kvctl command.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Told {
+struct CommandOutput {
     command: &'static str,
     /// The node that the command was run against, for per-node commands.
     node: Option<String>,
@@ -74,29 +74,33 @@ struct Metrics {
 pub(crate) async fn bundle(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
     let (mut answers, mut metrics) = (Vec::new(), Vec::new());
-    for command in OF_THE_CLUSTER {
-        answers.push(ask(settings, command, None).await);
+    for command in CLUSTER_COMMANDS {
+        answers.push(run_command(settings, command, None).await);
     }
     for node in &view.nodes {
-        for command in OF_A_NODE {
-            answers.push(ask(settings, command, Some((&node.name, &node.address))).await);
+        for command in PER_NODE_COMMANDS {
+            answers.push(run_command(settings, command, Some((&node.name, &node.address))).await);
         }
-        let (text, error) = match metrics_of(settings, &node.address).await {
+        let (text, error) = match fetch_metrics(settings, &node.address).await {
             Ok(text) => (text, String::new()),
             Err(error) => (String::new(), error),
         };
         metrics.push(Metrics { node: node.name.clone(), text, error });
     }
     let bundle = Bundle { answers, metrics };
-    let envelope = Envelope::of_view("kvctl.debug.bundle/v1", &view, bundle);
-    output::write(output::pretty(&envelope)?.as_bytes())?;
+    let envelope = Envelope::from_view("kvctl.debug.bundle/v1", &view, bundle);
+    output::write(output::json_pretty(&envelope)?.as_bytes())?;
     Ok(Exit::Ok)
 }
 
 /// Runs a kvctl command as a subprocess and captures its output. A failure is recorded and does not
 /// stop the bundle.
-async fn ask(settings: &Settings, command: &'static str, node: Option<(&String, &String)>) -> Told {
-    let mut told = Told {
+async fn run_command(
+    settings: &Settings,
+    command: &'static str,
+    node: Option<(&String, &String)>,
+) -> CommandOutput {
+    let mut captured = CommandOutput {
         command,
         node: node.map(|(name, _)| name.clone()),
         exit: None,
@@ -123,29 +127,29 @@ async fn ask(settings: &Settings, command: &'static str, node: Option<(&String, 
         kvctl.args(args).stdin(Stdio::null()).kill_on_drop(true).output()
     });
     let output = match run {
-        Ok(run) => tokio::time::timeout(QUESTION_MAX, run).await,
+        Ok(run) => tokio::time::timeout(COMMAND_TIMEOUT, run).await,
         Err(error) => Ok(Err(error)),
     };
     match output {
         Ok(Ok(output)) => {
             let text = || Value::String(String::from_utf8_lossy(&output.stdout).into_owned());
-            told.answer = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| text());
-            told.exit = output.status.code();
-            told.error = String::from_utf8_lossy(&output.stderr).into_owned();
+            captured.answer = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| text());
+            captured.exit = output.status.code();
+            captured.error = String::from_utf8_lossy(&output.stderr).into_owned();
         }
-        Ok(Err(error)) => told.error = error.to_string(),
-        Err(_) => told.error = format!("timed out after {} s", QUESTION_MAX.as_secs()),
+        Ok(Err(error)) => captured.error = error.to_string(),
+        Err(_) => captured.error = format!("timed out after {} s", COMMAND_TIMEOUT.as_secs()),
     }
-    told
+    captured
 }
 
-async fn metrics_of(settings: &Settings, address: &str) -> Result<String, String> {
+async fn fetch_metrics(settings: &Settings, address: &str) -> Result<String, String> {
     let dial = Dial::new(settings)?;
     let ask = async {
         let mut node = dial.connect(address).await?;
-        node.ask(Method::GET, "/metrics", &[], Bytes::new()).await
+        node.send(Method::GET, "/metrics", &[], Bytes::new()).await
     };
-    let answer = tokio::time::timeout(QUESTION_MAX, ask).await;
+    let answer = tokio::time::timeout(COMMAND_TIMEOUT, ask).await;
     let answer = answer.map_err(|_| "request timed out".to_owned())??;
     let text = String::from_utf8_lossy(&answer.body).into_owned();
     if answer.status.is_success() { Ok(text) } else { Err(format!("{}: {text}", answer.status)) }

@@ -5,21 +5,25 @@ use crate::keyspace::mode_name;
 use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
 
 /// Returns one line for each difference between two views.
-pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> Vec<String> {
+pub(crate) fn describe_changes(
+    before: &ClusterView,
+    now: &ClusterView,
+    ascii: bool,
+) -> Vec<String> {
     let arrow = if ascii { "->" } else { "→" };
     let mut lines = Vec::new();
     let ring = |view: &ClusterView| view.layout.as_ref().map_or(0, |layout| layout.depth);
     if ring(before) != ring(now) {
         lines.push(format!("ring {} {arrow} {}", ring(before), ring(now)));
     }
-    let named = pairs(&before.nodes, &now.nodes, |node| &node.name);
+    let named = pair_by_name(&before.nodes, &now.nodes, |node| &node.name);
     lines.extend(named.into_iter().filter_map(|pair| match pair {
-        (Some(was), Some(is)) if node(was) == node(is) => None,
+        (Some(was), Some(is)) if describe_node(was) == describe_node(is) => None,
         (Some(was), Some(is)) => {
             let why = if is.why.is_empty() { String::new() } else { format!(": {}", is.why) };
-            Some(format!("{} {} {arrow} {}{why}", is.name, node(was), node(is)))
+            Some(format!("{} {} {arrow} {}{why}", is.name, describe_node(was), describe_node(is)))
         }
-        (None, Some(is)) => Some(format!("{} was added: {}", is.name, node(is))),
+        (None, Some(is)) => Some(format!("{} was added: {}", is.name, describe_node(is))),
         (Some(was), None) => Some(format!("{} has left", was.name)),
         (None, None) => None,
     }));
@@ -27,34 +31,41 @@ pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
         view.keyspaces.iter().filter_map(|view| view.keyspace.clone()).collect()
     };
     let (had, has) = (keyspaces(before), keyspaces(now));
-    lines.extend(pairs(&had, &has, |it| &it.name).into_iter().filter_map(|pair| match pair {
-        (Some(was), Some(is)) if policy(was) == policy(is) => None,
-        (Some(was), Some(is)) => {
-            Some(format!("keyspace {} {} {arrow} {}", is.name, policy(was), policy(is)))
-        }
-        (None, Some(is)) => Some(format!("keyspace {} was created: {}", is.name, policy(is))),
-        (Some(was), None) => Some(format!("keyspace {} was deleted", was.name)),
-        (None, None) => None,
-    }));
-    lines.extend(pairs(&before.ops, &now.ops, |op| &op.id).into_iter().filter_map(
+    lines.extend(pair_by_name(&had, &has, |it| &it.name).into_iter().filter_map(
         |pair| match pair {
-            (Some(was), Some(is)) if op(was) == op(is) => None,
-            (Some(_), Some(is)) => Some(format!("{} {}", is.id, op(is))),
-            (None, Some(is)) => Some(format!("{} {}: {}", is.id, op(is), is.line)),
-            (Some(was), None) => Some(format!("{} has ended", was.id)),
+            (Some(was), Some(is)) if describe_policy(was) == describe_policy(is) => None,
+            (Some(was), Some(is)) => Some(format!(
+                "keyspace {} {} {arrow} {}",
+                is.name,
+                describe_policy(was),
+                describe_policy(is)
+            )),
+            (None, Some(is)) => {
+                Some(format!("keyspace {} was created: {}", is.name, describe_policy(is)))
+            }
+            (Some(was), None) => Some(format!("keyspace {} was deleted", was.name)),
             (None, None) => None,
         },
     ));
+    lines.extend(pair_by_name(&before.ops, &now.ops, |op| &op.id).into_iter().filter_map(|pair| {
+        match pair {
+            (Some(was), Some(is)) if describe_op(was) == describe_op(is) => None,
+            (Some(_), Some(is)) => Some(format!("{} {}", is.id, describe_op(is))),
+            (None, Some(is)) => Some(format!("{} {}: {}", is.id, describe_op(is), is.line)),
+            (Some(was), None) => Some(format!("{} has ended", was.id)),
+            (None, None) => None,
+        }
+    }));
     let is_same = |was: &Verdict, is: &Verdict| was.level == is.level && was.impact == is.impact;
     let (was, is) = (before.verdict.clone(), now.verdict.clone().unwrap_or_default());
     if !is_same(&was.unwrap_or_default(), &is) {
-        lines.push(verdict(&is));
+        lines.push(format_verdict(&is));
     }
     lines
 }
 
 /// Formats a health summary, such as `DEGRADED  n2 down 12s: reads ok, writes ok`.
-pub(crate) fn verdict(verdict: &Verdict) -> String {
+pub(crate) fn format_verdict(verdict: &Verdict) -> String {
     let level = match verdict.level() {
         Level::Ok => "OK",
         Level::Degraded => "DEGRADED",
@@ -66,7 +77,7 @@ pub(crate) fn verdict(verdict: &Verdict) -> String {
 }
 
 /// Pairs old and new items by name, in the order of the new items, followed by the removed items.
-fn pairs<'a, T>(
+fn pair_by_name<'a, T>(
     before: &'a [T],
     now: &'a [T],
     name: impl Fn(&T) -> &String,
@@ -77,7 +88,7 @@ fn pairs<'a, T>(
     is.chain(was).collect()
 }
 
-fn node(node: &NodeView) -> String {
+fn describe_node(node: &NodeView) -> String {
     let stats = node.stats.as_ref().filter(|_| node.state() == NodeState::Up);
     let membership = membership_name(node.membership());
     let more = [
@@ -90,12 +101,12 @@ fn node(node: &NodeView) -> String {
     [state_name(node.state())].into_iter().chain(more).collect::<Vec<_>>().join(", ")
 }
 
-fn policy(keyspace: &Keyspace) -> String {
+fn describe_policy(keyspace: &Keyspace) -> String {
     let Keyspace { n, r, w, .. } = keyspace;
     format!("N={n} R={r} W={w} {}", mode_name(keyspace.mode()))
 }
 
-fn op(op: &OpSummary) -> String {
+fn describe_op(op: &OpSummary) -> String {
     match &op.stuck {
         _ if op.paused => "is paused".to_owned(),
         Some(stuck) => format!("is stalled at {}: {}", stuck.node, stuck.why),
@@ -118,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_goes_and_fails_is_named_and_why() {
+    fn node_changes_are_reported_with_reasons() {
         let before = view(&[("n1", NodeState::Up), ("n2", NodeState::Up), ("n3", NodeState::Up)]);
         let mut now =
             view(&[("n1", NodeState::Up), ("n2", NodeState::Down), ("n4", NodeState::Up)]);
@@ -131,12 +142,12 @@ mod tests {
             "n4 was added: up, joining",
             "n3 has left",
         ];
-        assert_eq!(between(&before, &now, true), expected);
-        assert_eq!(between(&now, &now, true), [""; 0]);
+        assert_eq!(describe_changes(&before, &now, true), expected);
+        assert_eq!(describe_changes(&now, &now, true), [""; 0]);
     }
 
     #[test]
-    fn an_age_is_no_difference_and_a_verdict_is() {
+    fn health_change_is_reported_but_age_change_is_not() {
         let verdict = |level: Level, headline: &str, impact: &str| ClusterView {
             verdict: Some(Verdict {
                 level: level as i32,
@@ -149,12 +160,12 @@ mod tests {
         let was = verdict(Level::Degraded, "n2 down 12s", "reads ok");
         let older = verdict(Level::Degraded, "n2 down 14s", "reads ok");
         let worse = verdict(Level::Critical, "n2 n3 down", "reads fail");
-        assert_eq!(between(&was, &older, true), [""; 0]);
-        assert_eq!(between(&was, &worse, true), ["CRITICAL  n2 n3 down: reads fail"]);
+        assert_eq!(describe_changes(&was, &older, true), [""; 0]);
+        assert_eq!(describe_changes(&was, &worse, true), ["CRITICAL  n2 n3 down: reads fail"]);
     }
 
     #[test]
-    fn keyspaces_and_operations_are_followed() {
+    fn keyspace_and_operation_changes_are_reported() {
         let mut now = view(&[("n1", NodeState::Up)]);
         let mut before = now.clone();
         let keyspace = |w| {
@@ -176,10 +187,10 @@ mod tests {
             "keyspace logs N=3 R=2 W=2 sloppy -> N=3 R=2 W=3 sloppy",
             "op-1 is in progress: + n4",
         ];
-        assert_eq!(between(&before, &now, true), expected);
+        assert_eq!(describe_changes(&before, &now, true), expected);
         let paused = ClusterView { ops: vec![op(true)], ..now.clone() };
-        assert_eq!(between(&now, &paused, true), ["op-1 is paused"]);
+        assert_eq!(describe_changes(&now, &paused, true), ["op-1 is paused"]);
         let over = ClusterView { ops: Vec::new(), ..now.clone() };
-        assert_eq!(between(&now, &over, true), ["op-1 has ended"]);
+        assert_eq!(describe_changes(&now, &over, true), ["op-1 has ended"]);
     }
 }

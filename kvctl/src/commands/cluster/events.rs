@@ -3,11 +3,11 @@
 use crate::args::Events;
 use crate::args::format::Format;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, Answer, Envelope, note, one_line};
+use crate::output::{self, CommandResult, Envelope, json_line, note};
 use crate::poller::Poller;
 use crate::printable::printable;
 use crate::time::{now_ms, rfc3339};
@@ -19,15 +19,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Polling interval for `--follow`.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time difference, including clock skew, at which the same event from different nodes is
 /// merged.
-const TOGETHER_MS: u64 = 10_000;
+const MERGE_WINDOW_MS: u64 = 10_000;
 
 /// An event and the nodes that observed it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedEvent {
     /// The time of the first observation, by the observing node's clock.
     at: String,
     #[serde(skip)]
@@ -44,40 +44,44 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     let node = node.unwrap_or_default();
     let since = since.map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
-    let mut last = Last { from_ms: since.unwrap_or(0), ..Last::default() };
-    let reply = ask(connection, &node, last.from_ms).await?;
-    let unasked: Vec<String> = unasked(&reply);
-    let seen = together(last.news(reply));
+    let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
+    let reply = fetch_events(connection, &node, last.from_ms).await?;
+    let errors: Vec<String> = node_errors(&reply);
+    let seen = merge_events(last.take_new(reply));
     if !follow {
         print(settings, seen)?;
-        if unasked.is_empty() {
+        if errors.is_empty() {
             return Ok(Exit::Ok);
         }
         return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
-            .why(unasked.join("; ")));
+            .why(errors.join("; ")));
     }
-    unasked.iter().for_each(|why| note(settings, &format!("no response: {why}")));
+    errors.iter().for_each(|why| note(settings, &format!("no response: {why}")));
     print_lines(settings, &seen)?;
     let mut poller = Poller::new(None);
     loop {
-        tokio::time::sleep(EVERY).await;
-        let answer = ask(connection, &node, last.since_ms()).await;
-        if let Some(reply) = poller.bear(connection, answer).await? {
-            print_lines(settings, &together(last.news(reply)))?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let answer = fetch_events(connection, &node, last.since_ms()).await;
+        if let Some(reply) = poller.tolerate(connection, answer).await? {
+            print_lines(settings, &merge_events(last.take_new(reply)))?;
         }
     }
 }
 
-async fn ask(connection: &Connection, node: &str, since_ms: u64) -> Result<EventsReply, Failure> {
+async fn fetch_events(
+    connection: &Connection,
+    node: &str,
+    since_ms: u64,
+) -> Result<EventsReply, Failure> {
     connection
-        .call("fetching events", Kind::Read, |_| EventsRequest {
+        .call("fetching events", RetryPolicy::Read, |_| EventsRequest {
             node: node.to_owned(),
             since_ms,
         })
         .await
 }
 
-fn unasked(reply: &EventsReply) -> Vec<String> {
+fn node_errors(reply: &EventsReply) -> Vec<String> {
     let silent = reply.nodes.iter().filter(|node| !node.error.is_empty());
     let mut silent: Vec<String> = silent.map(|it| format!("{} {}", it.node, it.error)).collect();
     natural::sort(&mut silent);
@@ -86,50 +90,50 @@ fn unasked(reply: &EventsReply) -> Vec<String> {
 
 /// The position of the last event printed for each node.
 #[derive(Debug, Default)]
-struct Last {
-    of: BTreeMap<String, (u64, u64)>,
+struct EventCursor {
+    by_node: BTreeMap<String, (u64, u64)>,
     /// The start of the requested time range.
     from_ms: u64,
 }
 
-impl Last {
+impl EventCursor {
     /// Returns the events not yet printed, each with its node. Compares timestamps first, because a
     /// restarted node numbers its events from 1 again.
-    fn news(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
-        let mut news = Vec::new();
+    fn take_new(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
+        let mut new_events = Vec::new();
         for node in reply.nodes {
-            let last = self.of.entry(node.node.clone()).or_default();
+            let last = self.by_node.entry(node.node.clone()).or_default();
             for event in node.events {
                 if (event.at_ms, event.seq) > *last {
                     *last = (event.at_ms, event.seq);
-                    news.push((node.node.clone(), event));
+                    new_events.push((node.node.clone(), event));
                 }
             }
         }
-        news
+        new_events
     }
 
     /// Returns the earliest time from which unprinted events may exist.
     fn since_ms(&self) -> u64 {
-        let told = self.of.values().map(|(at_ms, _)| *at_ms);
+        let reported = self.by_node.values().map(|(at_ms, _)| *at_ms);
         // Every event is new for a node that has not reported any yet.
-        told.filter(|at_ms| *at_ms > 0).min().unwrap_or(self.from_ms)
+        reported.filter(|at_ms| *at_ms > 0).min().unwrap_or(self.from_ms)
     }
 }
 
 /// Sorts events by time and merges those that several nodes observed at about the same time.
-fn together(mut events: Vec<(String, Event)>) -> Vec<Seen> {
+fn merge_events(mut events: Vec<(String, Event)>) -> Vec<ObservedEvent> {
     proto::sort::by_key(&mut events, |(_, event)| event.at_ms);
-    let mut all: Vec<Seen> = Vec::new();
+    let mut all: Vec<ObservedEvent> = Vec::new();
     for (node, event) in events {
         let level = level_name(event.level());
-        let recent = all.partition_point(|seen| seen.at_ms + TOGETHER_MS < event.at_ms);
-        let same = |seen: &Seen| {
+        let recent = all.partition_point(|seen| seen.at_ms + MERGE_WINDOW_MS < event.at_ms);
+        let same = |seen: &ObservedEvent| {
             seen.text == event.text && seen.level == level && !seen.nodes.contains(&node)
         };
         match all[recent..].iter().position(same) {
             Some(at) => all[recent + at].nodes.push(node),
-            None => all.push(Seen {
+            None => all.push(ObservedEvent {
                 at: rfc3339(event.at_ms),
                 at_ms: event.at_ms,
                 level,
@@ -142,30 +146,30 @@ fn together(mut events: Vec<(String, Event)>) -> Vec<Seen> {
     all
 }
 
-fn print(settings: &Settings, seen: Vec<Seen>) -> Result<(), Failure> {
+fn print(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Failure> {
     let mut table = Table::new(&["AT", "LEVEL", "EVENT", "SEEN BY"]);
     for event in &seen {
         let tone = tone(event.level);
         table.row(vec![
             event.at.as_str().into(),
-            Cell::toned(event.level, tone),
+            Cell::with_tone(event.level, tone),
             event.text.as_str().into(),
             event.nodes.join(" ").into(),
         ]);
     }
-    let answer = Answer {
-        envelope: &Envelope::bare("kvctl.events/v1", seen),
+    let answer = CommandResult {
+        envelope: &Envelope::without_cluster("kvctl.events/v1", seen),
         heading: String::new(),
-        table: table.sparing(&["SEEN BY"]),
+        table: table.with_optional_columns(&["SEEN BY"]),
         names: Vec::new(),
     };
     answer.print(settings)
 }
 
 /// Prints events as unaligned lines, because the width of future events is unknown.
-fn print_lines(settings: &Settings, seen: &[Seen]) -> Result<(), Failure> {
-    let line = |event: &Seen| match settings.format {
-        Format::Json | Format::Jsonl => one_line(event),
+fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failure> {
+    let line = |event: &ObservedEvent| match settings.format {
+        Format::Json | Format::Jsonl => json_line(event),
         _ => {
             let (on, off) = match tone(event.level).sequence() {
                 on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
@@ -205,24 +209,28 @@ mod tests {
     }
 
     #[test]
-    fn what_several_nodes_saw_at_about_the_same_time_is_one_event() {
+    fn same_event_from_several_nodes_is_merged() {
         let seen = |node: &str, at_ms, text: &str| (node.to_owned(), event(1, at_ms, text));
-        let all = together(vec![
+        let all = merge_events(vec![
             seen("n10", 2_000, "n3 down"),
             seen("n2", 1_000, "n3 down"),
             seen("n2", 2_500, "n3 up"),
             seen("n2", 3_000, "n3 down"),
             seen("n10", 60_000, "n3 down"),
         ]);
-        let told: Vec<_> = all.iter().map(|it| (it.text.as_str(), it.nodes.join(" "))).collect();
+        let reported: Vec<_> =
+            all.iter().map(|it| (it.text.as_str(), it.nodes.join(" "))).collect();
         let expected =
             [("n3 down", "n2 n10"), ("n3 up", "n2"), ("n3 down", "n2"), ("n3 down", "n10")];
-        assert_eq!(told, expected.map(|(text, nodes)| (text, nodes.to_owned())));
-        assert_eq!(all[0].at, "1970-01-01T00:00:01.000Z", "the time must be that of the first observation");
+        assert_eq!(reported, expected.map(|(text, nodes)| (text, nodes.to_owned())));
+        assert_eq!(
+            all[0].at, "1970-01-01T00:00:01.000Z",
+            "the time must be that of the first observation"
+        );
     }
 
     #[test]
-    fn each_event_is_told_once_though_a_node_counts_from_1_again() {
+    fn each_event_is_printed_once_across_node_restarts() {
         let reply = |events: &[Event]| EventsReply {
             nodes: vec![NodeEvents {
                 node: "n1".into(),
@@ -230,12 +238,12 @@ mod tests {
                 ..Default::default()
             }],
         };
-        let mut last = Last::default();
+        let mut last = EventCursor::default();
         let (first, second) = (event(8, 10, "a"), event(9, 10, "b"));
-        assert_eq!(last.news(reply(std::slice::from_ref(&first))).len(), 1);
+        assert_eq!(last.take_new(reply(std::slice::from_ref(&first))).len(), 1);
         assert_eq!(last.since_ms(), 10);
-        assert_eq!(last.news(reply(&[first, second.clone()])).len(), 1);
-        assert_eq!(last.news(reply(&[second, event(1, 500, "started")])).len(), 1);
+        assert_eq!(last.take_new(reply(&[first, second.clone()])).len(), 1);
+        assert_eq!(last.take_new(reply(&[second, event(1, 500, "started")])).len(), 1);
         assert_eq!(last.since_ms(), 500);
     }
 }

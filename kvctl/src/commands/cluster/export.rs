@@ -49,20 +49,21 @@ struct Table {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let layout = ring::layout(connection).await?;
+    let layout = ring::fetch_layout(connection).await?;
     if settings.format == Format::Svg {
-        let keyspace = ring::keyspace(&layout, &settings.keyspace)?;
-        let drawn = ring_svg::of(&layout, keyspace, ring::table(&layout, keyspace.n)?)?;
+        let keyspace = ring::find_keyspace(&layout, &settings.keyspace)?;
+        let drawn =
+            ring_svg::render(&layout, keyspace, ring::assignment_table(&layout, keyspace.n)?)?;
         return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
     }
-    let mut envelope = Envelope::of_view("kvctl.ring.export/v1", &view, exported(&layout)?);
+    let mut envelope = Envelope::from_view("kvctl.ring.export/v1", &view, layout_json(&layout)?);
     // The ring may have changed between the two requests.
     envelope.ring = layout.layout.as_ref().map(|layout| layout.depth.to_string());
     print_json(settings, &envelope)?;
     Ok(Exit::Ok)
 }
 
-fn exported(layout: &LayoutView) -> Result<Layout, Failure> {
+fn layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
     let node = |member: &Member| Node {
         node: member.name.clone(),
         uid: hex(&member.uid),
@@ -74,7 +75,7 @@ fn exported(layout: &LayoutView) -> Result<Layout, Failure> {
     natural::sort_by_name(&mut nodes, |node| &node.node);
     let name = |slot: &u32| layout.members[*slot as usize].name.clone();
     let table = |n: u32| {
-        let slots = &ring::table(layout, n)?.slots;
+        let slots = &ring::assignment_table(layout, n)?.slots;
         let partitions = slots.chunks(n as usize).map(|row| row.iter().map(name).collect());
         Ok(Table { n, partitions: partitions.collect() })
     };
@@ -84,7 +85,7 @@ fn exported(layout: &LayoutView) -> Result<Layout, Failure> {
         partition_bits: layout.partition_bits,
         spread: layout.spread,
         nodes,
-        keyspaces: layout.keyspaces.iter().map(KeyspaceJson::of_policy).collect(),
+        keyspaces: layout.keyspaces.iter().map(KeyspaceJson::from_settings).collect(),
         tables: layout.tables.iter().map(|it| table(it.n)).collect::<Result<_, Failure>>()?,
     })
 }

@@ -9,20 +9,20 @@ use proto::v1::{ClusterView, NodeState, NodeView};
 use std::time::{Duration, Instant};
 
 /// Time to wait for fresh status from every node. Nodes exchange their status every second.
-const HEARD_WITHIN: Duration = Duration::from_millis(2500);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fetches a view after probing every node. Unresponsive nodes have `silent` set.
 pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
-    let mut view = connection.view_now().await?;
+    let mut view = connection.probed_view().await?;
     if view.asked {
         return Ok(view);
     }
     // Older kvd versions do not probe their peers, so wait for status newer than this request.
-    let (since_ms, until) = (view.observed_at_ms, Instant::now() + HEARD_WITHIN);
+    let (since_ms, until) = (view.observed_at_ms, Instant::now() + STATUS_TIMEOUT);
     while view.nodes.iter().any(|node| is_late(&view, node, since_ms)) && Instant::now() < until {
-        tokio::time::sleep(LOOK_EVERY).await;
-        view = connection.view_now().await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        view = connection.probed_view().await?;
     }
     let late: Vec<bool> = view.nodes.iter().map(|node| is_late(&view, node, since_ms)).collect();
     for (node, _) in view.nodes.iter_mut().zip(late).filter(|(_, late)| *late) {
@@ -39,15 +39,16 @@ fn is_late(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
 
 /// Describes the nodes that are considered up but are unresponsive or stopping. Decisions based on
 /// which nodes are up would be wrong for these nodes.
-pub(crate) fn doubt(view: &ClusterView) -> Option<String> {
+pub(crate) fn unreliable_nodes(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
-    let said = up.filter_map(|node| Some(format!("{} {}", node.name, goes(node)?)));
-    let said: Vec<String> = said.collect();
-    (!said.is_empty()).then(|| said.join(", "))
+    let reasons =
+        up.filter_map(|node| Some(format!("{} {}", node.name, unreliability_reason(node)?)));
+    let reasons: Vec<String> = reasons.collect();
+    (!reasons.is_empty()).then(|| reasons.join(", "))
 }
 
 /// Returns `is not responding: <reason>` or `is stopping`, if either applies to the node.
-pub(crate) fn goes(node: &NodeView) -> Option<String> {
+pub(crate) fn unreliability_reason(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {
             let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
@@ -63,7 +64,7 @@ mod tests {
     use proto::v1::NodeStats;
 
     #[test]
-    fn an_older_node_is_believed_only_what_it_heard_since() {
+    fn node_without_newer_status_is_late() {
         let node = |name: &str, state: NodeState, stats_at_ms| NodeView {
             name: name.into(),
             state: state.into(),
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_counts_as_up_and_is_silent_is_a_doubt() {
+    fn only_up_nodes_that_are_silent_or_stopping_are_unreliable() {
         let node = |state: NodeState, silent: &str| NodeView {
             name: "n2".into(),
             state: state.into(),
@@ -90,12 +91,12 @@ mod tests {
             ..Default::default()
         };
         let view = |node| ClusterView { nodes: vec![node], ..Default::default() };
-        assert_eq!(doubt(&view(node(NodeState::Up, ""))), None);
-        assert_eq!(doubt(&view(node(NodeState::Down, "connection refused"))), None);
-        let silent = doubt(&view(node(NodeState::Up, "connection refused")));
+        assert_eq!(unreliable_nodes(&view(node(NodeState::Up, ""))), None);
+        assert_eq!(unreliable_nodes(&view(node(NodeState::Down, "connection refused"))), None);
+        let silent = unreliable_nodes(&view(node(NodeState::Up, "connection refused")));
         assert_eq!(silent.unwrap(), "n2 is not responding: connection refused");
         let stats = Some(NodeStats { stopping: true, ..Default::default() });
         let stopping = NodeView { stats, ..node(NodeState::Up, "") };
-        assert_eq!(doubt(&view(stopping)).unwrap(), "n2 is stopping");
+        assert_eq!(unreliable_nodes(&view(stopping)).unwrap(), "n2 is stopping");
     }
 }

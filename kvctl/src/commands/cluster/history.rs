@@ -1,14 +1,14 @@
 //! `ring history`: layout changes, reconstructed from the operations that the cluster retains.
 
 use super::op_calls;
-use super::op_view::{given_name, state_name};
+use super::op_view::{state_name, user_given_name};
 use super::status::cluster_line;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::time::rfc3339;
 use proto::format::hex;
 use proto::v1::{ClusterView, Op, OpsAction};
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 /// A past or current ring version. Details that are no longer retained are null.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Past {
+pub(crate) struct RingVersion {
     ring: String,
     layout: String,
     /// Whether this is the ring that the connected node currently uses.
@@ -34,12 +34,12 @@ pub(crate) struct Past {
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let ops = op_calls::ask(connection, OpsAction::List, "", None).await?.ops;
+    let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
     let view = connection.view().await?;
     let rings = rings(&view, &ops);
     let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
         .with_tsv_name("CHANGES", "what")
-        .sparing(&["LAYOUT", "BY", "STATE", "OP"]);
+        .with_optional_columns(&["LAYOUT", "BY", "STATE", "OP"]);
     for it in &rings {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         table.row(vec![
@@ -52,11 +52,11 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
             if it.lines.is_empty() { "-".into() } else { it.lines.join("; ").into() },
         ]);
     }
-    let answer = Answer {
+    let answer = CommandResult {
         heading: cluster_line(&view),
         table,
         names: rings.iter().map(|it| it.ring.clone()).collect(),
-        envelope: &Envelope::of_view("kvctl.ring.history/v1", &view, rings),
+        envelope: &Envelope::from_view("kvctl.ring.history/v1", &view, rings),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -64,30 +64,30 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
 
 /// Returns the ring versions, newest first. The current ring is included even if no operation
 /// created it.
-fn rings(view: &ClusterView, ops: &[Op]) -> Vec<Past> {
+fn rings(view: &ClusterView, ops: &[Op]) -> Vec<RingVersion> {
     let head = view.layout.clone().unwrap_or_default();
-    let made = ops.iter().filter_map(|op| {
+    let created = ops.iter().filter_map(|op| {
         let layout = op.layout.as_ref()?;
         Some((
             layout.depth,
-            Past {
+            RingVersion {
                 ring: layout.depth.to_string(),
                 layout: hex(&layout.id),
                 current: layout.id == head.id,
                 at: Some(rfc3339(op.at_ms)),
                 op: Some(op.id.clone()),
-                op_id: given_name(op).map(str::to_owned),
+                op_id: user_given_name(op).map(str::to_owned),
                 state: Some(state_name(op.state())),
                 by: Some(op.by.clone()).filter(|by| !by.is_empty()),
                 lines: op.lines.clone(),
             },
         ))
     });
-    let mut rings: Vec<(u64, Past)> = made.collect();
+    let mut rings: Vec<(u64, RingVersion)> = created.collect();
     if !rings.iter().any(|(_, ring)| ring.current) {
         rings.push((
             head.depth,
-            Past {
+            RingVersion {
                 ring: head.depth.to_string(),
                 layout: hex(&head.id),
                 current: true,
@@ -110,17 +110,17 @@ mod tests {
     use proto::v1::LayoutRef;
 
     #[test]
-    fn the_ring_there_is_now_is_told_also_if_no_operation_made_it() {
+    fn current_ring_is_listed_even_without_an_operation() {
         let layout = |depth: u64| LayoutRef { id: vec![depth as u8; 16].into(), depth };
         let op =
             |depth| Op { id: format!("op-{depth}"), layout: Some(layout(depth)), ..Op::default() };
-        let told = |now, ops: &[Op]| {
+        let listed = |now, ops: &[Op]| {
             let view = ClusterView { layout: Some(layout(now)), ..Default::default() };
-            let line = |it: &Past| format!("{} {} {}", it.ring, it.op.is_some(), it.current);
+            let line = |it: &RingVersion| format!("{} {} {}", it.ring, it.op.is_some(), it.current);
             rings(&view, ops).iter().map(line).collect::<Vec<_>>()
         };
-        assert_eq!(told(1, &[]), ["1 false true"]);
-        assert_eq!(told(3, &[op(2), op(3)]), ["3 true true", "2 true false"]);
-        assert_eq!(told(4, &[op(3)]), ["4 false true", "3 true false"]);
+        assert_eq!(listed(1, &[]), ["1 false true"]);
+        assert_eq!(listed(3, &[op(2), op(3)]), ["3 true true", "2 true false"]);
+        assert_eq!(listed(4, &[op(3)]), ["4 false true", "3 true false"]);
     }
 }

@@ -1,14 +1,14 @@
 //! `hot`: lists the keys and key groups that receive the most requests.
 
 use super::fresh_view;
-use super::nodes::unknown;
+use super::nodes::unknown_node_error;
 use crate::args;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::{key, value};
 use proto::v1::{HotGroup, NodeState, NodeStats, NodeView};
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// A frequently requested key or key group on one node, in JSON output.
 #[derive(Debug, PartialEq, JsonSchema, Serialize)]
-pub(crate) struct Hottest {
+pub(crate) struct HotEntry {
     node: String,
     keyspace: String,
     /// The key group's prefix, or null for a single key.
@@ -42,28 +42,30 @@ pub(crate) async fn run(
     let mut view = fresh_view::view(connection).await?;
     if let Some(name) = &args.node {
         if !view.nodes.iter().any(|node| node.name == *name) {
-            return Err(unknown(&view, name));
+            return Err(unknown_node_error(&view, name));
         }
         view.nodes.retain(|node| node.name == *name);
     }
-    let hottest: Vec<Hottest> = view.nodes.iter().flat_map(hottest).collect();
-    let answer = Answer {
+    let hottest: Vec<HotEntry> = view.nodes.iter().flat_map(hot_entries).collect();
+    let answer = CommandResult {
         heading: String::new(),
         table: table(&hottest),
         names: names(&hottest),
-        envelope: &Envelope::of_view("kvctl.hot/v1", &view, hottest),
+        envelope: &Envelope::from_view("kvctl.hot/v1", &view, hottest),
     };
     answer.print(settings)?;
-    let silent: Vec<String> = view.nodes.iter().filter_map(not_heard).collect();
+    let silent: Vec<String> = view.nodes.iter().filter_map(missing_report_reason).collect();
     match silent.is_empty() {
         true => Ok(Exit::Ok),
-        false => Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report hot keys")
-            .why(silent.join("; "))
-            .advice("kvctl status")),
+        false => {
+            Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report hot keys")
+                .why(silent.join("; "))
+                .advice("kvctl status"))
+        }
     }
 }
 
-fn hottest(node: &NodeView) -> Vec<Hottest> {
+fn hot_entries(node: &NodeView) -> Vec<HotEntry> {
     let hot = match &node.stats {
         Some(stats) if node.silent.is_empty() => stats.hot.clone().unwrap_or_default(),
         _ => return Vec::new(), // the node's last report is stale
@@ -72,13 +74,13 @@ fn hottest(node: &NodeView) -> Vec<Hottest> {
         let name = key::show(&group.name);
         let (group_name, key) =
             if group.is_group { (Some(name), None) } else { (None, Some(name)) };
-        Hottest {
+        HotEntry {
             node: node.name.clone(),
             keyspace: group.keyspace.clone(),
             group: group_name,
             key,
             name_b64: value::base64(&group.name),
-            share_ratio: rounded(group.share_ratio),
+            share_ratio: round_ratio(group.share_ratio),
             requests_per_second: (group.share_ratio * hot.requests_per_second).round(),
             limits: hot.limits && at == 0,
         }
@@ -87,32 +89,34 @@ fn hottest(node: &NodeView) -> Vec<Hottest> {
 }
 
 /// Rounds a ratio to two decimals, which is about the precision of the sampling.
-fn rounded(ratio: f64) -> f64 {
+fn round_ratio(ratio: f64) -> f64 {
     (ratio * 100.0).round() / 100.0
 }
 
 /// Returns the reason why a node's hot keys are unknown, if they are.
-fn not_heard(node: &NodeView) -> Option<String> {
+fn missing_report_reason(node: &NodeView) -> Option<String> {
     let why = match (&node.stats, node.state()) {
         _ if !node.silent.is_empty() => node.silent.as_str(),
         (_, state) if state != NodeState::Up => "is not up",
-        (Some(NodeStats { hot: None, .. }), _) => "runs an earlier release that does not track hot keys",
+        (Some(NodeStats { hot: None, .. }), _) => {
+            "runs an earlier release that does not track hot keys"
+        }
         (None, _) => "has not reported any statistics",
         _ => return None,
     };
     Some(format!("{}: {why}", node.name))
 }
 
-fn table(hottest: &[Hottest]) -> Table {
+fn table(hottest: &[HotEntry]) -> Table {
     let mut table = Table::new(&["NODE", "KEYSPACE", "GROUP OR KEY", "SHARE", "REQUESTS/S"])
-        .sparing(&["REQUESTS/S"]);
+        .with_optional_columns(&["REQUESTS/S"]);
     for hot in hottest {
         let tone = if hot.limits { Tone::Warning } else { Tone::Plain };
         table.row(vec![
             hot.node.as_str().into(),
             hot.keyspace.as_str().into(),
-            Cell::toned(hot.name(), tone),
-            Cell::toned(format!("{:.0}%", hot.share_ratio * 100.0), tone),
+            Cell::with_tone(hot.name(), tone),
+            Cell::with_tone(format!("{:.0}%", hot.share_ratio * 100.0), tone),
             format!("{:.0}", hot.requests_per_second).into(),
         ]);
     }
@@ -120,12 +124,12 @@ fn table(hottest: &[Hottest]) -> Table {
 }
 
 /// Returns each key or group name once, even if several nodes report it.
-fn names(hottest: &[Hottest]) -> Vec<String> {
+fn names(hottest: &[HotEntry]) -> Vec<String> {
     let names: BTreeSet<String> = hottest.iter().map(|hot| hot.name().to_owned()).collect();
     names.into_iter().collect()
 }
 
-impl Hottest {
+impl HotEntry {
     fn name(&self) -> &str {
         self.group.as_ref().or(self.key.as_ref()).map_or("", |name| name)
     }
@@ -137,7 +141,7 @@ mod tests {
     use proto::v1::Hot;
 
     #[test]
-    fn only_what_a_node_says_now_counts_and_who_says_nothing_is_named() {
+    fn stale_reports_are_ignored_and_silent_nodes_are_named() {
         let group = HotGroup {
             keyspace: "events".into(),
             name: "ann/".into(),
@@ -157,12 +161,18 @@ mod tests {
             stats: Some(NodeStats { hot, ..NodeStats::default() }),
             ..NodeView::default()
         };
-        let told = hottest(&node("", Some(hot.clone())));
-        assert_eq!((told[0].name(), told[0].share_ratio, told[0].limits), ("ann/", 0.71, true));
-        assert_eq!(told[0].requests_per_second, 714.0);
-        assert_eq!(not_heard(&node("", Some(hot.clone()))), None);
-        assert!(hottest(&node("did not respond", Some(hot.clone()))).is_empty());
-        assert_eq!(not_heard(&node("did not respond", Some(hot))).unwrap(), "n2: did not respond");
-        assert!(not_heard(&node("", None)).unwrap().contains("earlier release"));
+        let entries = hot_entries(&node("", Some(hot.clone())));
+        assert_eq!(
+            (entries[0].name(), entries[0].share_ratio, entries[0].limits),
+            ("ann/", 0.71, true)
+        );
+        assert_eq!(entries[0].requests_per_second, 714.0);
+        assert_eq!(missing_report_reason(&node("", Some(hot.clone()))), None);
+        assert!(hot_entries(&node("did not respond", Some(hot.clone()))).is_empty());
+        assert_eq!(
+            missing_report_reason(&node("did not respond", Some(hot))).unwrap(),
+            "n2: did not respond"
+        );
+        assert!(missing_report_reason(&node("", None)).unwrap().contains("earlier release"));
     }
 }

@@ -6,8 +6,8 @@ use proto::v1::Lag;
 use std::time::Duration;
 
 /// Lag at which a cell is shown as a warning.
-const MARKED_MS: u64 = 10_000;
-const ALARMING_MS: u64 = 60_000;
+const WARNING_MS: u64 = 10_000;
+const ALARM_MS: u64 = 60_000;
 
 /// Returns whether the lag is exact, meaning that the known hints cover every write the node is
 /// missing.
@@ -25,14 +25,14 @@ pub(crate) fn node_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
 pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     let Some(age_ms) = millis(since_ms, known, now_ms) else { return "?".into() };
     let tone = match age_ms {
-        ALARMING_MS.. => Tone::Alarm,
-        MARKED_MS.. => Tone::Warning,
+        ALARM_MS.. => Tone::Alarm,
+        WARNING_MS.. => Tone::Warning,
         _ => Tone::Plain,
     };
     let more = if known { "" } else { " or more" };
     match since_ms {
         0 => "0".into(),
-        _ => Cell::toned(duration::format(Duration::from_millis(age_ms)) + more, tone),
+        _ => Cell::with_tone(duration::format(Duration::from_millis(age_ms)) + more, tone),
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_0_only_when_everybody_was_heard() {
+    fn lag_is_zero_only_if_all_nodes_responded() {
         let lag = |since_ms, unheard: &[&str], more| {
             let unheard = unheard.iter().map(|name| (*name).to_owned()).collect();
             node_cell(Some(&Lag { since_ms, unheard, more, ..Default::default() }), 200_000)
@@ -66,9 +66,9 @@ mod tests {
         assert_eq!(lag(0, &["n2"], false), "?".into());
         assert_eq!(lag(0, &[], true), "?".into());
         assert_eq!(node_cell(None, 5), "?".into());
-        assert_eq!(lag(8_000, &[], false), Cell::toned("3m12s", Tone::Alarm));
-        assert_eq!(lag(8_000, &["n2"], false), Cell::toned("3m12s or more", Tone::Alarm));
-        assert_eq!(lag(185_000, &[], false), Cell::toned("15s", Tone::Warning));
+        assert_eq!(lag(8_000, &[], false), Cell::with_tone("3m12s", Tone::Alarm));
+        assert_eq!(lag(8_000, &["n2"], false), Cell::with_tone("3m12s or more", Tone::Alarm));
+        assert_eq!(lag(185_000, &[], false), Cell::with_tone("15s", Tone::Warning));
         assert_eq!(
             (millis(0, true, 9), millis(0, false, 9), millis(4, false, 9)),
             (Some(0), None, Some(5))

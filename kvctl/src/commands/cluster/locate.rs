@@ -3,12 +3,12 @@
 use super::nodes::{state_cell, state_name};
 use crate::args::Locate;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::value::base64;
 use proto::format::hex;
 use proto::v1::{LocateReply, LocateRequest};
@@ -16,7 +16,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Located {
+pub(crate) struct KeyLocation {
     key: String,
     key_b64: String,
     keyspace: String,
@@ -24,11 +24,11 @@ pub(crate) struct Located {
     partition: u32,
     range_start: String,
     range_end: String,
-    preference: Vec<Preferred>,
+    preference: Vec<PreferenceEntry>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct Preferred {
+struct PreferenceEntry {
     node: String,
     zone: String,
     address: String,
@@ -41,10 +41,10 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Locate,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key)?;
-    let doing = format!("locate {}", key::show(&key));
+    let key = key::parse_one(args.key)?;
+    let action = format!("locate {}", key::show(&key));
     let reply = connection
-        .call(&doing, Kind::Read, |_| LocateRequest {
+        .call(&action, RetryPolicy::Read, |_| LocateRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
         })
@@ -55,13 +55,14 @@ pub(crate) async fn run(
         settings.keyspace,
         hex(&reply.token),
         reply.partition,
-        short(&reply.range_start),
-        short(&reply.range_end),
+        abbreviate(&reply.range_start),
+        abbreviate(&reply.range_end),
     );
-    let mut envelope = Envelope::bare("kvctl.locate/v1", located(settings, &key, &reply));
+    let mut envelope =
+        Envelope::without_cluster("kvctl.locate/v1", key_location(settings, &key, &reply));
     envelope.viewpoint = Some(reply.viewpoint.clone());
     envelope.ring = reply.layout.as_ref().map(|layout| layout.depth.to_string());
-    let answer = Answer {
+    let answer = CommandResult {
         envelope: &envelope,
         heading,
         table: table(settings, &reply),
@@ -72,14 +73,14 @@ pub(crate) async fn run(
 }
 
 /// Abbreviates a token to the digits that distinguish adjacent partitions.
-fn short(token: &[u8]) -> String {
+fn abbreviate(token: &[u8]) -> String {
     let digits = hex(token);
     digits.get(..8).map_or(digits.clone(), |first| format!("{first}…"))
 }
 
 fn table(settings: &Settings, reply: &LocateReply) -> Table {
     let mut table = Table::new(&["RANK", "ROLE", "NODE", "ZONE", "STATE", "ADDRESS"])
-        .sparing(&["ADDRESS", "ZONE"]);
+        .with_optional_columns(&["ADDRESS", "ZONE"]);
     for (position, node) in reply.preference.iter().enumerate() {
         table.row(vec![
             (position + 1).to_string().into(),
@@ -93,15 +94,15 @@ fn table(settings: &Settings, reply: &LocateReply) -> Table {
     table
 }
 
-fn located(settings: &Settings, key: &[u8], reply: &LocateReply) -> Located {
-    let preference = reply.preference.iter().map(|node| Preferred {
+fn key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> KeyLocation {
+    let preference = reply.preference.iter().map(|node| PreferenceEntry {
         node: node.node.clone(),
         zone: node.zone.clone(),
         address: node.address.clone(),
         state: state_name(node.state()),
         fallback: node.fallback,
     });
-    Located {
+    KeyLocation {
         key: key::show(key),
         key_b64: base64(key),
         keyspace: settings.keyspace.clone(),

@@ -8,7 +8,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::printable::printable;
 use crate::time::rfc3339;
 use proto::duration;
@@ -21,7 +21,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// Relative deviation from the fair share at which a node is highlighted.
-const DEVIATION_MARKED: f64 = 0.10;
+const DEVIATION_WARNING: f64 = 0.10;
 
 /// A node in JSON output. Figures that the node has never reported are null rather than zero.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -136,15 +136,16 @@ pub(crate) async fn list(
     order: NodeOrder,
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let wanted = |node: &&NodeView| {
-        state.is_none_or(|state| state_of(state) == node.state())
+    let matches_filter = |node: &&NodeView| {
+        state.is_none_or(|state| filter_state(state) == node.state())
             && zone.as_ref().is_none_or(|zone| *zone == node.zone)
     };
-    let mut nodes: Vec<NodeView> = view.nodes.iter().filter(wanted).cloned().collect();
+    let mut nodes: Vec<NodeView> = view.nodes.iter().filter(matches_filter).cloned().collect();
     sort(&mut nodes, order);
-    let data: Vec<Node> = nodes.iter().map(|node| Node::of(node, view.observed_at_ms)).collect();
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.nodes.list/v1", &view, data),
+    let data: Vec<Node> =
+        nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data),
         heading: String::new(),
         table: table(settings, view.observed_at_ms, &nodes),
         names: nodes.iter().map(|node| node.name.clone()).collect(),
@@ -160,11 +161,11 @@ pub(crate) async fn show(
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
     let node = find(&view, name)?;
-    let answer = Answer {
-        envelope: &Envelope::of_view(
+    let answer = CommandResult {
+        envelope: &Envelope::from_view(
             "kvctl.nodes.show/v1",
             &view,
-            Node::of(node, view.observed_at_ms),
+            Node::from_view(node, view.observed_at_ms),
         ),
         heading: String::new(),
         table: details(settings, view.observed_at_ms, node),
@@ -176,7 +177,7 @@ pub(crate) async fn show(
 
 /// Returns the node with the given name.
 pub(crate) fn find<'a>(view: &'a ClusterView, name: &str) -> Result<&'a NodeView, Failure> {
-    view.nodes.iter().find(|node| node.name == name).ok_or_else(|| unknown(view, name))
+    view.nodes.iter().find(|node| node.name == name).ok_or_else(|| unknown_node_error(view, name))
 }
 
 /// Builds the node table, which `status` also shows.
@@ -205,7 +206,7 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
         "+WHY",
     ])
     .with_tsv_name("STATE AGE", "for")
-    .sparing(&["ADDRESS", "FAIR", "KEYS", "CHECKED", "ZONE", "DEV", "SHARE"]);
+    .with_optional_columns(&["ADDRESS", "FAIR", "KEYS", "CHECKED", "ZONE", "DEV", "SHARE"]);
     for node in nodes {
         let stats = node.stats.as_ref();
         let known = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "?".to_owned()));
@@ -224,14 +225,14 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
             known(stats.map(|stats| stats.keys.to_string())),
             known(stats.and_then(disk_percent).map(|used| format!("{used}%"))),
             node.address.clone().into(),
-            known(lasting(now_ms, node.since_ms)),
+            known(format_elapsed(now_ms, node.since_ms)),
             known(stats.map(|stats| stats.gets.to_string())),
             known(stats.map(|stats| (stats.puts + stats.deletes).to_string())),
             p99(|stats| &stats.get_latency),
             p99(|stats| &stats.put_latency),
-            known(stats.map(|stats| held(stats).0.to_string())),
+            known(stats.map(|stats| hint_totals(stats).0.to_string())),
             known(stats.map(|stats| size(stats.data_bytes))),
-            known(build(node)),
+            known(build_version(node)),
             known(protocol_level(node).map(|level| level.to_string())),
             or_dash(&node.why).into(),
         ]);
@@ -266,18 +267,18 @@ pub(crate) fn membership_name(membership: Membership) -> &'static str {
 pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     let mut cell = match lost_data(node) {
         Some(true) if node.state() == NodeState::Up => {
-            Cell::toned("up, syncing", Tone::Warning).with_tsv_text("up, no vote")
+            Cell::with_tone("up, syncing", Tone::Warning).with_tsv_text("up, no vote")
         }
         _ => state_cell(settings, node.state()),
     };
     if membership_name(node.membership()) != MEMBER {
-        cell = cell.and(membership_name(node.membership()));
+        cell = cell.append(membership_name(node.membership()));
     }
     if node.draining {
-        cell = cell.and("draining");
+        cell = cell.append("draining");
     }
     if node.state() == NodeState::Up && node.stats.as_ref().is_some_and(|stats| stats.disk_full) {
-        cell = cell.and("disk full").marked(Tone::Warning);
+        cell = cell.append("disk full").recolor(Tone::Warning);
     }
     cell
 }
@@ -289,14 +290,14 @@ pub(crate) fn state_cell(settings: &Settings, state: NodeState) -> Cell {
         NodeState::Up => name.into(),
         NodeState::Down => {
             let sign = if settings.ascii { "X" } else { "✖" };
-            Cell::toned(format!("{name} {sign}"), Tone::Alarm)
+            Cell::with_tone(format!("{name} {sign}"), Tone::Alarm)
         }
         NodeState::Suspect => {
             let sign = if settings.ascii { "!" } else { "▲" };
-            Cell::toned(format!("{name} {sign}"), Tone::Warning)
+            Cell::with_tone(format!("{name} {sign}"), Tone::Warning)
         }
         NodeState::Unknown | NodeState::Unspecified => {
-            Cell::toned(format!("{name} ?"), Tone::Warning)
+            Cell::with_tone(format!("{name} ?"), Tone::Warning)
         }
     }
 }
@@ -311,27 +312,24 @@ pub(crate) fn deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell
         0 => "0%".to_owned(),
         rounded => format!("{rounded:+}%"),
     };
-    if deviation.abs() < DEVIATION_MARKED {
+    if deviation.abs() < DEVIATION_WARNING {
         return text.into();
     }
     let sign = if settings.ascii { "!" } else { "▲" };
-    Cell::toned(format!("{text} {sign}"), Tone::Warning)
+    Cell::with_tone(format!("{text} {sign}"), Tone::Warning)
 }
 
 fn deviation(share: f64, fair: f64) -> Option<f64> {
     (fair > 0.0).then(|| share / fair - 1.0)
 }
 
-pub(crate) fn unknown(view: &ClusterView, name: &str) -> Failure {
+pub(crate) fn unknown_node_error(view: &ClusterView, name: &str) -> Failure {
     let names: Vec<&str> = view.nodes.iter().map(|node| node.name.as_str()).collect();
-    Failure::new(Exit::NotFound, "NODE_UNKNOWN", format!("node {name} does not exist")).why(format!(
-        "cluster {} has these nodes: {}",
-        view.name,
-        names.join(", ")
-    ))
+    Failure::new(Exit::NotFound, "NODE_UNKNOWN", format!("node {name} does not exist"))
+        .why(format!("cluster {} has these nodes: {}", view.name, names.join(", ")))
 }
 
-fn state_of(filter: NodeStateFilter) -> NodeState {
+fn filter_state(filter: NodeStateFilter) -> NodeState {
     match filter {
         NodeStateFilter::Up => NodeState::Up,
         NodeStateFilter::Down => NodeState::Down,
@@ -371,7 +369,7 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("zone", node.zone.clone().into());
     field("weight", node.weight.to_string().into());
     field("state", node_state_cell(settings, node));
-    let lasting = lasting(now_ms, node.since_ms);
+    let lasting = format_elapsed(now_ms, node.since_ms);
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", or_dash(&node.why).into());
     field("seen by", seen_by(settings, &node.seen_by).into());
@@ -381,11 +379,11 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("copies", node.copies.to_string().into());
     let ring = node.layout.as_ref().map(|layout| format!("{} ({})", layout.depth, hex(&layout.id)));
     field("ring", ring.unwrap_or_else(|| "?".into()).into());
-    field("lag", lag_in_full(now_ms, node.lag.as_ref()));
-    field("checked", checked(now_ms, node).into());
+    field("lag", describe_lag(now_ms, node.lag.as_ref()));
+    field("checked", describe_last_check(now_ms, node).into());
     let round_trip = (node.latency_us > 0).then_some(node.latency_us);
     field("round trip", millis(round_trip).into());
-    field("version", build(node).unwrap_or_else(|| "?".into()).into());
+    field("version", build_version(node).unwrap_or_else(|| "?".into()).into());
     field("protocol", protocol_level(node).map_or("?".into(), |level| level.to_string()).into());
     let Some(stats) = &node.stats else {
         field("stats", Cell::from("? (never reported)").with_tsv_text("? (never heard)"));
@@ -404,9 +402,9 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
             }
         },
     );
-    let (hints, hint_bytes) = held(stats);
-    let up = self::lasting(now_ms, stats.started_at_ms).map(|for_| format!(" ({for_} ago)"));
-    let started = some_time(stats.started_at_ms).unwrap_or_else(|| "?".into());
+    let (hints, hint_bytes) = hint_totals(stats);
+    let up = self::format_elapsed(now_ms, stats.started_at_ms).map(|for_| format!(" ({for_} ago)"));
+    let started = optional_time(stats.started_at_ms).unwrap_or_else(|| "?".into());
     for (name, value) in [
         ("incarnation", hex(&stats.incarnation)),
         ("started", started + &up.unwrap_or_default()),
@@ -426,7 +424,7 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     }
     field("disk", disk);
     field("bad records", stats.bad_records.to_string().into());
-    field("reported at", some_time(node.stats_at_ms).unwrap_or_else(|| "?".into()).into());
+    field("reported at", optional_time(node.stats_at_ms).unwrap_or_else(|| "?".into()).into());
     table
 }
 
@@ -440,20 +438,20 @@ fn label_cell(name: &str) -> Cell {
 }
 
 /// Returns whether a member has reported that it cannot send requests to the node.
-fn has_no_link(said: &SeenBy) -> bool {
-    !said.linked && !matches!(said.state(), NodeState::Unknown | NodeState::Unspecified)
+fn has_no_link(report: &SeenBy) -> bool {
+    !report.linked && !matches!(report.state(), NodeState::Unknown | NodeState::Unspecified)
 }
 
 /// Formats the members' views of a node, such as `up n1 n3 · down n2 (no link)`.
-fn seen_by(settings: &Settings, said: &[SeenBy]) -> String {
+fn seen_by(settings: &Settings, report: &[SeenBy]) -> String {
     let separator = if settings.ascii { " | " } else { " · " };
     let order = [NodeState::Up, NodeState::Suspect, NodeState::Down, NodeState::Unknown];
     let groups = order.into_iter().filter_map(|state| {
-        let same = said.iter().filter(|said| state_name(said.state()) == state_name(state));
+        let same = report.iter().filter(|report| state_name(report.state()) == state_name(state));
         let names: Vec<String> = same
-            .map(|said| match has_no_link(said) {
-                true => format!("{} (no link)", said.node),
-                false => said.node.clone(),
+            .map(|report| match has_no_link(report) {
+                true => format!("{} (no link)", report.node),
+                false => report.node.clone(),
             })
             .collect();
         (!names.is_empty()).then(|| format!("{} {}", state_name(state), names.join(" ")))
@@ -470,24 +468,24 @@ pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
     let mut lines = String::new();
     for node in &view.nodes {
         let live: Vec<SeenBy> =
-            node.seen_by.iter().filter(|said| is_up(&said.node)).cloned().collect();
-        let says = |state: NodeState| live.iter().any(|said| said.state() == state);
-        let up = says(NodeState::Up) || says(NodeState::Suspect);
-        let disagree = up && says(NodeState::Down);
+            node.seen_by.iter().filter(|report| is_up(&report.node)).cloned().collect();
+        let any_reports = |state: NodeState| live.iter().any(|report| report.state() == state);
+        let up = any_reports(NodeState::Up) || any_reports(NodeState::Suspect);
+        let disagree = up && any_reports(NodeState::Down);
         if disagree || (up && live.iter().any(has_no_link)) {
             let what = if disagree { "nodes disagree about" } else { "some nodes cannot reach" };
-            let said = printable(&seen_by(settings, &live));
-            lines += &format!("  views  {what} {}: {said}\n", printable(&node.name));
+            let report = printable(&seen_by(settings, &live));
+            lines += &format!("  views  {what} {}: {report}\n", printable(&node.name));
         }
     }
     lines
 }
 
 /// Describes a node's lag in detail. Unknown lag is never shown as zero.
-fn lag_in_full(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
+fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     let Some(lag) = lag else { return "?".into() };
     let unheard = lag.unheard.join(", ");
-    match lasting(now_ms, lag.since_ms) {
+    match format_elapsed(now_ms, lag.since_ms) {
         None if !unheard.is_empty() => Cell::from(format!("? (no response from {unheard})"))
             .with_tsv_text(&format!("? ({unheard} not heard)")),
         None if lag.more => Cell::from("? (some missed writes have no hints)")
@@ -503,11 +501,12 @@ fn lag_in_full(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
 }
 
 /// Describes the time since a node was last verified in sync with its least recently checked peer.
-fn checked(now_ms: u64, node: &NodeView) -> String {
+fn describe_last_check(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
-    let unlike = if differing > 0 { format!(", {differing} keys differ") } else { String::new() };
-    let age = lasting(now_ms, checked_at(node)).map(|age| format!("{age} ago"));
-    age.unwrap_or_else(|| "?".into()) + &unlike
+    let divergent =
+        if differing > 0 { format!(", {differing} keys differ") } else { String::new() };
+    let age = format_elapsed(now_ms, checked_at(node)).map(|age| format!("{age} ago"));
+    age.unwrap_or_else(|| "?".into()) + &divergent
 }
 
 fn checked_at(node: &NodeView) -> u64 {
@@ -515,7 +514,7 @@ fn checked_at(node: &NodeView) -> u64 {
 }
 
 /// Returns the number of keys and bytes in the hints that a node stores.
-fn held(stats: &NodeStats) -> (u64, u64) {
+fn hint_totals(stats: &NodeStats) -> (u64, u64) {
     let sum = |of: fn(&proto::v1::HintTotal) -> u64| stats.hints.iter().map(of).sum();
     (sum(|hints| hints.keys), sum(|hints| hints.bytes))
 }
@@ -524,18 +523,18 @@ fn lost_data(node: &NodeView) -> Option<bool> {
     node.stats.as_ref().map(|stats| stats.lost_data)
 }
 
-fn lasting(now_ms: u64, since_ms: u64) -> Option<String> {
+fn format_elapsed(now_ms: u64, since_ms: u64) -> Option<String> {
     (since_ms > 0).then(|| duration::format(Duration::from_millis(now_ms.saturating_sub(since_ms))))
 }
 
-fn some_time(unix_ms: u64) -> Option<String> {
+fn optional_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
 /// Returns the version, followed by the commit if it is known.
-fn build(node: &NodeView) -> Option<String> {
+fn build_version(node: &NodeView) -> Option<String> {
     match node.commit.as_str() {
-        "" => some_text(&node.version),
+        "" => non_empty(&node.version),
         commit => Some(format!("{}+{commit}", node.version)),
     }
 }
@@ -544,12 +543,12 @@ fn protocol_level(node: &NodeView) -> Option<u32> {
     (node.protocol_level > 0).then_some(node.protocol_level)
 }
 
-fn some_text(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
 fn or_dash(text: &str) -> String {
-    some_text(text).unwrap_or_else(|| "-".to_owned())
+    non_empty(text).unwrap_or_else(|| "-".to_owned())
 }
 
 fn disk_percent(stats: &NodeStats) -> Option<u64> {
@@ -568,10 +567,10 @@ fn millis(us: Option<u64>) -> String {
 
 impl Node {
     /// Converts a node of the cluster view, with ages relative to `now_ms`.
-    pub(crate) fn of(node: &NodeView, now_ms: u64) -> Self {
+    pub(crate) fn from_view(node: &NodeView, now_ms: u64) -> Self {
         let lag = node.lag.clone().unwrap_or_default();
         let lag_known = node.lag.as_ref().is_some_and(lag::is_known);
-        let hints = node.stats.as_ref().map(held);
+        let hints = node.stats.as_ref().map(hint_totals);
         Self {
             name: node.name.clone(),
             uid: hex(&node.uid),
@@ -581,13 +580,13 @@ impl Node {
             state: state_name(node.state()),
             membership: membership_name(node.membership()),
             draining: node.draining,
-            since: some_time(node.since_ms),
+            since: optional_time(node.since_ms),
             why: node.why.clone(),
             share_ratio: node.share_ratio,
             fair_ratio: node.fair_ratio,
             copies: node.copies,
             version: node.version.clone(),
-            commit: some_text(&node.commit),
+            commit: non_empty(&node.commit),
             protocol_level: protocol_level(node),
             ring: node.layout.as_ref().map(|layout| layout.depth.to_string()),
             layout: node.layout.as_ref().map(|layout| hex(&layout.id)),
@@ -599,17 +598,17 @@ impl Node {
                 .map(|(count, bytes)| Hints { count: count.to_string(), bytes: bytes.to_string() }),
             lost_data: node.stats.as_ref().map(|stats| stats.lost_data),
             lag: node.lag.as_ref().map(|lag| Lag {
-                since: some_time(lag.since_ms),
+                since: optional_time(lag.since_ms),
                 keys: lag.keys.to_string(),
                 bytes: lag.bytes.to_string(),
                 more: lag.more,
                 unheard: lag.unheard.clone(),
-                checked_at: some_time(lag.checked_at_ms),
+                checked_at: optional_time(lag.checked_at_ms),
                 differing: lag.differing.to_string(),
             }),
-            views: Views::of(node),
-            stats: node.stats.as_ref().map(Stats::of),
-            stats_at: some_time(node.stats_at_ms),
+            views: Views::from_view(node),
+            stats: node.stats.as_ref().map(Stats::from_proto),
+            stats_at: optional_time(node.stats_at_ms),
             safe_to_stop: None,
         }
     }
@@ -623,18 +622,18 @@ impl Node {
 }
 
 impl Views {
-    fn of(node: &NodeView) -> Self {
+    fn from_view(node: &NodeView) -> Self {
         let mut views = Self::default();
-        for said in &node.seen_by {
-            let same = match said.state() {
+        for report in &node.seen_by {
+            let same = match report.state() {
                 NodeState::Up => &mut views.up,
                 NodeState::Suspect => &mut views.suspect,
                 NodeState::Down => &mut views.down,
                 NodeState::Unknown | NodeState::Unspecified => &mut views.unknown,
             };
-            same.push(said.node.clone());
-            if has_no_link(said) {
-                views.unlinked.push(said.node.clone());
+            same.push(report.node.clone());
+            if has_no_link(report) {
+                views.unlinked.push(report.node.clone());
             }
         }
         views
@@ -642,7 +641,7 @@ impl Views {
 }
 
 impl Stats {
-    fn of(stats: &NodeStats) -> Self {
+    fn from_proto(stats: &NodeStats) -> Self {
         Self {
             gets: stats.gets.to_string(),
             puts: stats.puts.to_string(),
@@ -666,10 +665,10 @@ impl Stats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
 
     fn settings() -> Settings {
-        let flags = Global { ascii: true, ..Global::default() };
+        let flags = GlobalArgs { ascii: true, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
 
@@ -684,22 +683,22 @@ mod tests {
         }
     }
 
-    fn said(node: &str, state: NodeState, linked: bool) -> SeenBy {
+    fn peer_view(node: &str, state: NodeState, linked: bool) -> SeenBy {
         SeenBy { node: node.into(), state: state as i32, linked, ..Default::default() }
     }
 
     #[test]
-    fn who_says_what_of_a_node_is_told_and_who_was_not_heard_never_agrees() {
+    fn peer_views_are_grouped_by_state_and_unknown_stays_separate() {
         let mut n4 = node("n4", 0.2, NodeState::Up);
         n4.seen_by = vec![
-            said("n1", NodeState::Up, true),
-            said("n2", NodeState::Down, false),
-            said("n3", NodeState::Up, false),
-            said("n5", NodeState::Unknown, false),
+            peer_view("n1", NodeState::Up, true),
+            peer_view("n2", NodeState::Down, false),
+            peer_view("n3", NodeState::Up, false),
+            peer_view("n5", NodeState::Unknown, false),
         ];
         let words = "up n1 n3 (no link) | down n2 (no link) | unknown n5";
         assert_eq!(seen_by(&settings(), &n4.seen_by), words);
-        let views = serde_json::to_value(Views::of(&n4)).unwrap();
+        let views = serde_json::to_value(Views::from_view(&n4)).unwrap();
         assert_eq!(views["up"], serde_json::json!(["n1", "n3"]));
         assert_eq!(views["down"], serde_json::json!(["n2"]));
         assert_eq!(views["suspect"], serde_json::json!([]));
@@ -711,12 +710,17 @@ mod tests {
     fn only_live_nodes_can_disagree() {
         let mut n1 = node("n1", 0.5, NodeState::Up);
         let (n2, mut n3) = (node("n2", 0.5, NodeState::Up), node("n3", 0.5, NodeState::Down));
-        n1.seen_by = vec![said("n2", NodeState::Up, true), said("n3", NodeState::Down, false)];
+        n1.seen_by =
+            vec![peer_view("n2", NodeState::Up, true), peer_view("n3", NodeState::Down, false)];
         let view = |nodes: &[&NodeView]| ClusterView {
             nodes: nodes.iter().map(|node| (*node).clone()).collect(),
             ..Default::default()
         };
-        assert_eq!(disagreements(&settings(), &view(&[&n1, &n2, &n3])), "", "the view of a down node must be ignored");
+        assert_eq!(
+            disagreements(&settings(), &view(&[&n1, &n2, &n3])),
+            "",
+            "the view of a down node must be ignored"
+        );
         n3.state = NodeState::Up as i32;
         assert_eq!(
             disagreements(&settings(), &view(&[&n1, &n2, &n3])),
@@ -730,11 +734,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_heard_is_a_question_mark_and_null() {
+    fn unreported_figures_are_question_marks_and_null() {
         let silent = node("n1", 0.5, NodeState::Unknown);
         let row = table(&settings(), 0, std::slice::from_ref(&silent)).tsv();
         assert!(row.contains("n1\ta\tunknown ?\t50.0%\t50.0%\t0%\t?\t?\t?\t?\t"), "{row}");
-        let json = serde_json::to_value(Node::of(&silent, 5)).unwrap();
+        let json = serde_json::to_value(Node::from_view(&silent, 5)).unwrap();
         assert!(json["stats"].is_null() && json["round_trip_us"].is_null());
         assert_eq!(json["state"], "unknown");
         assert!(
@@ -744,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_how_far_it_is_behind_and_whether_it_votes() {
+    fn node_row_shows_lag_and_read_quorum_exclusion() {
         let mut seen = node("n1", 0.5, NodeState::Up);
         let checked_at_ms = 40_000;
         seen.lag = Some(proto::v1::Lag { since_ms: 8_000, checked_at_ms, ..Default::default() });
@@ -752,14 +756,14 @@ mod tests {
         seen.stats = Some(NodeStats { hints, lost_data: true, ..Default::default() });
         let row = table(&settings(), 200_000, std::slice::from_ref(&seen)).tsv();
         assert!(row.contains("n1\ta\tup, no vote\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
-        let json = serde_json::to_value(Node::of(&seen, 200_000)).unwrap();
+        let json = serde_json::to_value(Node::from_view(&seen, 200_000)).unwrap();
         assert_eq!((&json["lag_ms"], &json["lag_known"]), (&192_000.into(), &true.into()));
         assert_eq!((&json["checked_ms"], &json["lost_data"]), (&160_000.into(), &true.into()));
         assert_eq!(json["hints"], serde_json::json!({"count": "3", "bytes": "500"}));
     }
 
     #[test]
-    fn nodes_are_sorted_by_what_is_asked_for() {
+    fn nodes_are_sorted_by_the_requested_column() {
         let mut nodes = vec![
             node("n1", 0.5, NodeState::Up),
             node("n2", 0.3, NodeState::Down),
@@ -783,7 +787,7 @@ mod tests {
     #[test]
     fn a_deviation_is_relative_and_marked_when_it_is_large() {
         let cell = |share, fair| deviation_cell(&settings(), share, fair);
-        assert_eq!(cell(0.44, 0.5), Cell::toned("-12% !", Tone::Warning));
+        assert_eq!(cell(0.44, 0.5), Cell::with_tone("-12% !", Tone::Warning));
         assert_eq!(cell(0.499, 0.5), "0%".into());
         assert_eq!(cell(0.5, 0.0), "-".into());
     }
@@ -801,10 +805,13 @@ mod tests {
         seen.stats = Some(NodeStats { lost_data: true, ..Default::default() });
         seen.lag = Some(proto::v1::Lag { unheard: vec!["n2".into()], ..Default::default() });
         let fields = details(&settings(), 0, &seen);
-        let (tsv, shown) = (fields.tsv(), fields.aligned(false, false));
-        for line in
-            ["\nstate\tup, no vote, draining\n", "\nfor\t", "\nlag\t? (n2 not heard)\n", "\nheard at\t"]
-        {
+        let (tsv, shown) = (fields.tsv(), fields.render_aligned(false, false));
+        for line in [
+            "\nstate\tup, no vote, draining\n",
+            "\nfor\t",
+            "\nlag\t? (n2 not heard)\n",
+            "\nheard at\t",
+        ] {
             assert!(tsv.contains(line), "{line:?} is missing from:\n{tsv}");
         }
         assert!(shown.contains("up, syncing, draining") && shown.contains("state age"), "{shown}");

@@ -1,13 +1,13 @@
 //! Admin calls that list and control operations.
 
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::natural;
 use proto::v1::{Op, OpsAction, OpsReply, OpsRequest};
 
 /// Lists or controls operations. An empty `op` selects all of them.
-pub(crate) async fn ask(
+pub(crate) async fn send_action(
     connection: &Connection,
     action: OpsAction,
     op: &str,
@@ -16,7 +16,7 @@ pub(crate) async fn ask(
     let request = OpsRequest { action: action.into(), op: op.to_owned(), bytes_per_second };
     // Control actions are idempotent, so they are retried like reads.
     let mut reply =
-        connection.call("querying operations", Kind::Read, |_| request.clone()).await?;
+        connection.call("querying operations", RetryPolicy::Read, |_| request.clone()).await?;
     for op in &mut reply.ops {
         natural::sort_by_name(&mut op.pairs, |pair| &pair.to);
         natural::sort_by_name(&mut op.pairs, |pair| &pair.from);
@@ -27,13 +27,13 @@ pub(crate) async fn ask(
 }
 
 /// Returns the operation with the given ID or name.
-pub(crate) async fn one(connection: &Connection, op: &str) -> Result<Op, Failure> {
-    first(ask(connection, OpsAction::List, op, None).await?, op)
+pub(crate) async fn get(connection: &Connection, op: &str) -> Result<Op, Failure> {
+    extract_op(send_action(connection, OpsAction::List, op, None).await?, op)
 }
 
 /// Returns the operation with the given ID or name, or `None` if it does not exist.
 pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
-    match one(connection, op).await {
+    match get(connection, op).await {
         Ok(op) => Ok(Some(op)),
         Err(failure) if failure.code() == "OP_UNKNOWN" => Ok(None),
         Err(failure) => Err(failure),
@@ -41,7 +41,7 @@ pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>
 }
 
 /// Extracts the single operation from a reply.
-pub(crate) fn first(reply: OpsReply, op: &str) -> Result<Op, Failure> {
+pub(crate) fn extract_op(reply: OpsReply, op: &str) -> Result<Op, Failure> {
     reply.ops.into_iter().next().ok_or_else(|| {
         let what = format!("operation {op} does not exist");
         Failure::new(Exit::NotFound, "OP_UNKNOWN", what).advice("kvctl ops list")

@@ -13,7 +13,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// Prefix of the operation names that kvctl generates.
-pub(crate) const MADE_UP: &str = "kvctl-";
+pub(crate) const GENERATED_NAME_PREFIX: &str = "kvctl-";
 
 /// An operation in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -39,7 +39,7 @@ pub(crate) struct OpJson {
     eta_ms: Option<u64>,
     transitions: Transitions,
     needs_attention: bool,
-    stuck: Vec<StuckJson>,
+    stuck: Vec<StallJson>,
     pairs: Vec<PairJson>,
     nodes: Vec<NodeJson>,
     unheard: Vec<String>,
@@ -55,7 +55,7 @@ struct Transitions {
 
 /// A stalled step of an operation, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct StuckJson {
+pub(crate) struct StallJson {
     keyspace: String,
     partition: u32,
     node: String,
@@ -77,11 +77,11 @@ struct PairJson {
     bytes_per_second: String,
     eta_ms: Option<u64>,
     why: String,
-    moving: Vec<MovingJson>,
+    moving: Vec<ActiveTransferJson>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct MovingJson {
+struct ActiveTransferJson {
     keyspace: String,
     partition: u32,
     state: String,
@@ -99,7 +99,7 @@ struct NodeJson {
 }
 
 impl OpJson {
-    pub(crate) fn of(op: &Op) -> Self {
+    pub(crate) fn from_proto(op: &Op) -> Self {
         Self {
             op: op.id.clone(),
             op_id: op.op_id.clone(),
@@ -123,16 +123,16 @@ impl OpJson {
                 closed: op.transitions_closed.to_string(),
             },
             needs_attention: op.needs_attention,
-            stuck: op.stuck.iter().map(StuckJson::of).collect(),
-            pairs: op.pairs.iter().map(PairJson::of).collect(),
-            nodes: op.nodes.iter().map(NodeJson::of).collect(),
+            stuck: op.stuck.iter().map(StallJson::from_proto).collect(),
+            pairs: op.pairs.iter().map(PairJson::from_proto).collect(),
+            nodes: op.nodes.iter().map(NodeJson::from_proto).collect(),
             unheard: op.unheard.clone(),
         }
     }
 }
 
-impl StuckJson {
-    pub(crate) fn of(stuck: &Stuck) -> Self {
+impl StallJson {
+    pub(crate) fn from_proto(stuck: &Stuck) -> Self {
         Self {
             keyspace: stuck.keyspace.clone(),
             partition: stuck.partition,
@@ -147,7 +147,7 @@ impl StuckJson {
 }
 
 impl PairJson {
-    fn of(pair: &MovePair) -> Self {
+    fn from_proto(pair: &MovePair) -> Self {
         Self {
             from: pair.from.clone(),
             to: pair.to.clone(),
@@ -158,13 +158,13 @@ impl PairJson {
             bytes_per_second: pair.bytes_per_second.to_string(),
             eta_ms: (pair.eta_ms > 0).then_some(pair.eta_ms),
             why: pair.why.clone(),
-            moving: pair.moving.iter().map(MovingJson::of).collect(),
+            moving: pair.moving.iter().map(ActiveTransferJson::from_proto).collect(),
         }
     }
 }
 
-impl MovingJson {
-    fn of(moving: &Moving) -> Self {
+impl ActiveTransferJson {
+    fn from_proto(moving: &Moving) -> Self {
         Self {
             keyspace: moving.keyspace.clone(),
             partition: moving.partition,
@@ -176,7 +176,7 @@ impl MovingJson {
 }
 
 impl NodeJson {
-    fn of(node: &MoveNode) -> Self {
+    fn from_proto(node: &MoveNode) -> Self {
         Self {
             node: node.node.clone(),
             share_ratio_before: node.share_before,
@@ -205,7 +205,7 @@ pub(crate) fn progress_percent(op: &Op) -> u64 {
 
 /// Formats the copies, bytes, rate and ETA for a progress bar, such as `48/77 copies  57.1/91.6 GiB
 /// 58.0 MiB/s`.
-pub(crate) fn amounts(op: &Op) -> String {
+pub(crate) fn progress_details(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
         parts.push(format!("{}/{} copies", op.copies_done, op.copies_total));
@@ -228,7 +228,7 @@ pub(crate) fn amounts(op: &Op) -> String {
 
 /// Formats a one-line progress report, such as `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s
 /// stuck=1`.
-pub(crate) fn line(op: &Op) -> String {
+pub(crate) fn progress_line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
     if op.copies_total > 0 {
         let bytes = size_progress(op.bytes_done, op.bytes_total);
@@ -250,9 +250,9 @@ pub(crate) fn line(op: &Op) -> String {
 
 /// Describes a stalled step, such as `default #30 n12→n15 sync: disk queue full, for 1m40s, and 2
 /// more partitions`.
-pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> String {
+pub(crate) fn describe_stall(settings: &Settings, stuck: &Stuck, now_ms: u64) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
-    let who = match stuck.from.as_str() {
+    let nodes_text = match stuck.from.as_str() {
         "" => stuck.node.clone(),
         from => format!("{from}{arrow}{}", stuck.node),
     };
@@ -262,7 +262,7 @@ pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> St
         "" => String::new(),
         keyspace => format!("{keyspace} #{} ", stuck.partition),
     };
-    let mut words = format!("{place}{who} {}: {why}", stuck.step);
+    let mut words = format!("{place}{nodes_text} {}: {why}", stuck.step);
     if stuck.since_ms > 0 {
         let age = Duration::from_millis(now_ms.saturating_sub(stuck.since_ms));
         words += &format!(", for {}", duration::format(age));
@@ -275,10 +275,10 @@ pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> St
 
 /// Returns one line for each reason that an operation is not progressing, or a placeholder line if
 /// none is known.
-pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
+pub(crate) fn stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
     let arrow = if settings.ascii { "->" } else { "→" };
     let mut lines: Vec<String> =
-        op.stuck.iter().map(|stuck| stuck_words(settings, stuck, now_ms)).collect();
+        op.stuck.iter().map(|stuck| describe_stall(settings, stuck, now_ms)).collect();
     let waiting = op.pairs.iter().filter(|pair| !pair.why.is_empty());
     lines.extend(waiting.map(|pair| {
         let left = pair.copies_total.saturating_sub(pair.copies_done);
@@ -288,7 +288,7 @@ pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String
         lines.push(format!("no response from {}", op.unheard.join(", ")));
     }
     if op.state() == OpState::Paused {
-        lines.push(paused(op));
+        lines.push(paused_message(op));
     }
     if lines.is_empty() {
         lines.push("no node reports a reason".to_owned());
@@ -297,7 +297,7 @@ pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String
 }
 
 /// Returns the message that explains how to resume a paused operation.
-pub(crate) fn paused(op: &Op) -> String {
+pub(crate) fn paused_message(op: &Op) -> String {
     format!("the operation is paused; to resume it: kvctl ops resume {}", op.id)
 }
 
@@ -305,11 +305,11 @@ pub(crate) fn paused(op: &Op) -> String {
 pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
     let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
-    let mut head = format!("{}  {} {age}", op.id, described(op));
+    let mut head = format!("{}  {} {age}", op.id, state_phrase(op));
     if !op.by.is_empty() {
         head += &format!("  by {}", op.by);
     }
-    if let Some(name) = given_name(op) {
+    if let Some(name) = user_given_name(op) {
         head += &format!("  named {name}");
     }
     if let Some(layout) = &op.layout {
@@ -318,7 +318,7 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let mut lines = vec![head];
     lines.extend(op.lines.iter().map(|line| format!("  {line}")));
     if op.state() != OpState::Cancelled {
-        let done = format!("  {}%  {}", progress_percent(op), amounts(op));
+        let done = format!("  {}%  {}", progress_percent(op), progress_details(op));
         lines.push(done.trim_end().to_owned());
     }
     let (warning, arrow) = if settings.ascii { ("!", "->") } else { ("▲", "→") };
@@ -328,7 +328,7 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     };
     lines.extend(op.nodes.iter().map(share));
     let stuck =
-        |stuck: &Stuck| format!("  {warning} stuck  {}", stuck_words(settings, stuck, now_ms));
+        |stuck: &Stuck| format!("  {warning} stuck  {}", describe_stall(settings, stuck, now_ms));
     lines.extend(op.stuck.iter().map(stuck));
     if !op.unheard.is_empty() {
         lines.push(format!("  {warning} no response  {}", op.unheard.join(", ")));
@@ -338,12 +338,12 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
 
 /// Returns the name that the user gave the operation. Generated names are omitted because they
 /// carry no information.
-pub(crate) fn given_name(op: &Op) -> Option<&str> {
-    let made_up = op.op_id.is_empty() || op.op_id.starts_with(MADE_UP);
-    (!made_up).then_some(op.op_id.as_str())
+pub(crate) fn user_given_name(op: &Op) -> Option<&str> {
+    let is_generated = op.op_id.is_empty() || op.op_id.starts_with(GENERATED_NAME_PREFIX);
+    (!is_generated).then_some(op.op_id.as_str())
 }
 
-fn described(op: &Op) -> &'static str {
+fn state_phrase(op: &Op) -> &'static str {
     match op.state() {
         OpState::Done => "done in",
         OpState::Cancelled => "cancelled after",
@@ -353,9 +353,9 @@ fn described(op: &Op) -> &'static str {
 }
 
 /// Builds the table of transfers by source and destination node.
-pub(crate) fn pairs(settings: &Settings, op: &Op) -> Table {
+pub(crate) fn transfer_table(settings: &Settings, op: &Op) -> Table {
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
-        .sparing(&["RATE", "DATA", "ETA"]);
+        .with_optional_columns(&["RATE", "DATA", "ETA"]);
     for pair in &op.pairs {
         let done = pair.copies_done >= pair.copies_total;
         let eta = (pair.eta_ms > 0).then(|| duration::format(Duration::from_millis(pair.eta_ms)));
@@ -378,16 +378,16 @@ fn pair_state(settings: &Settings, pair: &MovePair) -> Cell {
     }
     if !pair.why.is_empty() {
         let sign = if settings.ascii { "!" } else { "▲" };
-        return Cell::toned(format!("{sign} {}", pair.why), Tone::Warning);
+        return Cell::with_tone(format!("{sign} {}", pair.why), Tone::Warning);
     }
     match pair.moving.as_slice() {
         [] => "waiting".into(),
-        moving => moving.iter().map(moving_words).collect::<Vec<_>>().join(", ").into(),
+        moving => moving.iter().map(describe_transfer).collect::<Vec<_>>().join(", ").into(),
     }
 }
 
 /// Describes a transfer in progress, such as `#77 copying 68%`.
-pub(crate) fn moving_words(moving: &Moving) -> String {
+pub(crate) fn describe_transfer(moving: &Moving) -> String {
     let percent = moving.progress_ratio * 100.0;
     format!("#{} {} {percent:.0}%", moving.partition, moving.state)
 }
@@ -395,7 +395,7 @@ pub(crate) fn moving_words(moving: &Moving) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
     use proto::v1::LayoutRef;
 
     /// Returns an operation that has copied about half of a node's replicas and has one stalled
@@ -459,14 +459,14 @@ pub(crate) mod tests {
     }
 
     fn settings(ascii: bool) -> Settings {
-        let flags = Global { ascii, ..Global::default() };
+        let flags = GlobalArgs { ascii, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
 
     #[test]
-    fn a_line_says_how_far_how_fast_and_whether_something_is_stuck() {
+    fn progress_line_shows_progress_rate_and_stalls() {
         assert_eq!(
-            line(&sample()),
+            progress_line(&sample()),
             "op-7f3a1b2c 63% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=3"
         );
         let quorum = Op {
@@ -476,11 +476,11 @@ pub(crate) mod tests {
             state: OpState::Paused as i32,
             ..Default::default()
         };
-        assert_eq!(line(&quorum), "op-1 25% closed=1/4 paused stuck=0");
+        assert_eq!(progress_line(&quorum), "op-1 25% closed=1/4 paused stuck=0");
     }
 
     #[test]
-    fn all_of_it_is_done_only_when_the_cluster_says_so() {
+    fn progress_reaches_100_percent_only_when_done() {
         let mut op = Op { copies_total: 4, copies_done: 4, ..Default::default() };
         assert_eq!(progress_percent(&op), 99);
         op.state = OpState::Done as i32;
@@ -489,7 +489,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_operation_is_shown_with_its_pairs_and_what_is_stuck() {
+    fn operation_is_shown_with_transfers_and_stalls() {
         let expected = "\
 op-7f3a1b2c  running for 16m40s  by alice@ops1  named deploy-812  ring 119
   + n13 zone a
@@ -502,25 +502,25 @@ n7    n13  10/10   10.0/11.0 GiB  -          -    done
 n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
 ";
         let (settings, op) = (settings(false), sample());
-        let text =
-            heading(&settings, &op, 2_000_000) + &pairs(&settings, &op).aligned(false, false);
+        let text = heading(&settings, &op, 2_000_000)
+            + &transfer_table(&settings, &op).render_aligned(false, false);
         assert_eq!(text, expected);
     }
 
     #[test]
-    fn what_stands_still_always_has_a_reason_or_says_that_there_is_none() {
+    fn stalled_operation_always_has_a_reason_line() {
         let settings = settings(true);
         assert_eq!(
-            obstacles(&settings, &sample(), 2_000_000),
+            stall_reasons(&settings, &sample(), 2_000_000),
             [
                 "default #30 n12->n13 sync: disk queue full, for 1m40s, and 2 more partitions",
                 "n12->n13: 7 copies waiting: disk queue full",
             ]
         );
-        assert_eq!(obstacles(&settings, &Op::default(), 0), ["no node reports a reason"]);
+        assert_eq!(stall_reasons(&settings, &Op::default(), 0), ["no node reports a reason"]);
         let paused = Op { id: "op-1".into(), state: OpState::Paused as i32, ..Default::default() };
         assert_eq!(
-            obstacles(&settings, &paused, 0),
+            stall_reasons(&settings, &paused, 0),
             ["the operation is paused; to resume it: kvctl ops resume op-1"]
         );
     }

@@ -104,7 +104,7 @@ pub(crate) fn zones(owners: &[Owner]) -> Vec<Zone> {
 pub(crate) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owner]) -> Table {
     let mut table =
         Table::new(&["NODE", "ZONE", "WEIGHT", "STATE", "COPIES", "FIRST", "SHARE", "FAIR", "DEV"])
-            .sparing(&["FIRST", "FAIR", "WEIGHT", "ZONE", "COPIES"]);
+            .with_optional_columns(&["FIRST", "FAIR", "WEIGHT", "ZONE", "COPIES"]);
     for owner in owners {
         let seen = view.nodes.iter().find(|node| node.name == owner.node);
         let dash = || "-".to_owned();
@@ -129,7 +129,7 @@ pub(crate) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owne
 pub(crate) fn zone_table(settings: &Settings, zones: &[Zone]) -> Table {
     let mut table =
         Table::new(&["ZONE", "WEIGHT", "COPIES", "FIRST", "SHARE", "FAIR", "DEV", "NODES"])
-            .sparing(&["FIRST", "NODES", "FAIR", "WEIGHT"]);
+            .with_optional_columns(&["FIRST", "NODES", "FAIR", "WEIGHT"]);
     for zone in zones {
         table.row(vec![
             zone.zone.clone().into(),
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zone_owns_what_its_nodes_own() {
+    fn zone_share_is_the_sum_of_its_nodes() {
         let owner = |node: &str, zone: &str, fair_ratio| Owner {
             node: node.into(),
             zone: zone.into(),

@@ -6,11 +6,11 @@ use super::status::cluster_line;
 use crate::args::RingRows;
 use crate::commands::cluster::{lag, owners};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use proto::format::hex;
 use proto::natural;
 use proto::v1::{
@@ -67,7 +67,7 @@ struct Replica {
 }
 
 /// A filter that selects partitions.
-pub(crate) struct Which {
+pub(crate) struct PartitionFilter {
     /// Selects only partitions that have a replica on this node.
     pub(crate) node: Option<String>,
     /// Selects only partitions with a replica that is or may be missing writes.
@@ -78,18 +78,18 @@ pub(crate) async fn show(
     settings: &Settings,
     connection: &Connection,
     by: RingRows,
-    which: Which,
+    filter: PartitionFilter,
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let layout = layout(connection).await?;
-    let keyspace = &keyspace(&layout, &settings.keyspace)?.name;
-    let reply = partitions(connection, keyspace, which.node.as_deref()).await?;
+    let layout = fetch_layout(connection).await?;
+    let keyspace = &find_keyspace(&layout, &settings.keyspace)?.name;
+    let reply = fetch_partitions(connection, keyspace, filter.node.as_deref()).await?;
     let behind = |replica: &ReplicaView| replica.since_ms > 0 || !replica.known;
-    let listed = |p: &&PartitionView| !which.lagging || p.replicas.iter().any(behind);
+    let listed = |p: &&PartitionView| !filter.lagging || p.replicas.iter().any(behind);
     let listed: Vec<PartitionView> = reply.partitions.iter().filter(listed).cloned().collect();
     let reply = PartitionsReply { partitions: listed, ..reply };
     let ring = ring(&view, &layout, &reply)?;
-    let answer = Answer {
+    let answer = CommandResult {
         heading: heading(settings, &view, &ring),
         table: match by {
             RingRows::Partition => partition_table(settings, &reply),
@@ -103,54 +103,59 @@ pub(crate) async fn show(
             RingRows::Node => ring.nodes.iter().map(|owner| owner.node.clone()).collect(),
             RingRows::Zone => ring.zones.iter().map(|zone| zone.zone.clone()).collect(),
         },
-        envelope: &Envelope::of_view("kvctl.ring.show/v1", &view, ring),
+        envelope: &Envelope::from_view("kvctl.ring.show/v1", &view, ring),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
 }
 
 /// Fetches the full layout.
-pub(crate) async fn layout(connection: &Connection) -> Result<LayoutView, Failure> {
-    connection.call("reading the layout", Kind::Read, |_| GetLayoutRequest {}).await
+pub(crate) async fn fetch_layout(connection: &Connection) -> Result<LayoutView, Failure> {
+    connection.call("reading the layout", RetryPolicy::Read, |_| GetLayoutRequest {}).await
 }
 
 /// Fetches all partitions of a keyspace, or only those with a replica on `node`.
-pub(crate) async fn partitions(
+pub(crate) async fn fetch_partitions(
     connection: &Connection,
     keyspace: &str,
     node: Option<&str>,
 ) -> Result<PartitionsReply, Failure> {
     let (keyspace, node) = (keyspace.to_owned(), node.unwrap_or_default().to_owned());
     let request = GetPartitionsRequest { keyspace, node };
-    let mut reply =
-        connection.call("fetching partition assignments", Kind::Read, |_| request.clone()).await?;
+    let mut reply = connection
+        .call("fetching partition assignments", RetryPolicy::Read, |_| request.clone())
+        .await?;
     natural::sort(&mut reply.unheard);
     Ok(reply)
 }
 
 /// Returns the validated assignment table for keyspaces with `n` replicas.
-pub(crate) fn table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
+pub(crate) fn assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
-    let is_sound = |table: &&v1::Table| {
+    let is_valid = |table: &&v1::Table| {
         n > 0
             && rows.is_some_and(|rows| table.slots.len() == rows * n as usize)
             && table.slots.iter().all(|slot| (*slot as usize) < layout.members.len())
     };
-    let found = layout.tables.iter().find(|table| table.n == n).filter(is_sound);
+    let found = layout.tables.iter().find(|table| table.n == n).filter(is_valid);
     found.ok_or_else(|| Failure::internal("the node returned an inconsistent layout"))
 }
 
 fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Result<Ring, Failure> {
-    let keyspace = keyspace(layout, &reply.keyspace)?;
-    let owners = owners::owners(view, layout, table(layout, keyspace.n)?, keyspace);
+    let keyspace = find_keyspace(layout, &reply.keyspace)?;
+    let owners = owners::owners(view, layout, assignment_table(layout, keyspace.n)?, keyspace);
     let partition = |seen: &PartitionView| Partition {
         partition: seen.partition,
         range_start: hex(&seen.range_start),
         range_end: hex(&seen.range_end),
         nodes: seen.replicas.iter().map(|replica| replica.node.clone()).collect(),
         live: seen.live,
-        replicas: seen.replicas.iter().map(|it| Replica::of(it, reply.observed_at_ms)).collect(),
+        replicas: seen
+            .replicas
+            .iter()
+            .map(|it| Replica::from_view(it, reply.observed_at_ms))
+            .collect(),
     };
     Ok(Ring {
         layout: layout.layout.as_ref().map(|layout| hex(&layout.id)).unwrap_or_default(),
@@ -167,7 +172,7 @@ fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Res
 }
 
 impl Replica {
-    fn of(seen: &ReplicaView, now_ms: u64) -> Self {
+    fn from_view(seen: &ReplicaView, now_ms: u64) -> Self {
         let age = |at: u64| (at > 0).then(|| now_ms.saturating_sub(at));
         Self {
             node: seen.node.clone(),
@@ -182,7 +187,10 @@ impl Replica {
     }
 }
 
-pub(crate) fn keyspace<'a>(layout: &'a LayoutView, name: &str) -> Result<&'a Keyspace, Failure> {
+pub(crate) fn find_keyspace<'a>(
+    layout: &'a LayoutView,
+    name: &str,
+) -> Result<&'a Keyspace, Failure> {
     let found = layout.keyspaces.iter().find(|keyspace| keyspace.name == name);
     found.ok_or_else(|| {
         let known: Vec<&str> = layout.keyspaces.iter().map(|k| k.name.as_str()).collect();
@@ -218,13 +226,13 @@ fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
     }
     let live: Vec<u8> =
         ring.partitions.iter().map(|p| u8::try_from(p.live).unwrap_or(u8::MAX)).collect();
-    let cells = strip(&live, ring.n, signs(settings.ascii));
+    let cells = availability_strip(&live, ring.n, symbols(settings.ascii));
     let per_cell = live.len().div_ceil(STRIP_CELLS);
     for (row, cells) in cells.chunks(STRIP_ROW).enumerate() {
         let first = row * STRIP_ROW * per_cell;
         text += &format!("  #{first:<6} {}\n", cells.iter().collect::<String>());
     }
-    let [all, one, more, none] = signs(settings.ascii);
+    let [all, one, more, none] = symbols(settings.ascii);
     text += &format!(
         "  {all} {n}/{n} live  {one} one missing  {more} more missing  {none} none live",
         n = ring.n
@@ -235,13 +243,13 @@ fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
     text + "\n"
 }
 
-fn signs(ascii: bool) -> [char; 4] {
+fn symbols(ascii: bool) -> [char; 4] {
     if ascii { ['.', 'o', '!', 'X'] } else { ['·', 'o', '!', '✖'] }
 }
 
 /// Returns one symbol per cell for the worst state among its partitions: all replicas live, one
 /// missing, several missing, or none live.
-fn strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
+fn availability_strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
     let per_cell = live.len().div_ceil(STRIP_CELLS).max(1);
     let worst = |cell: &[u8]| cell.iter().copied().min().unwrap_or_default();
     let sign = |live: u8| match (n.saturating_sub(u32::from(live)), live) {
@@ -255,21 +263,21 @@ fn strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
 
 fn partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
     let mut table = Table::new(&["PART", "TOKENS", "REPLICAS", "LIVE", "LAG", "CHECKED"])
-        .sparing(&["TOKENS", "CHECKED"]);
+        .with_optional_columns(&["TOKENS", "CHECKED"]);
     for seen in &reply.partitions {
-        let wanted = reply.n.max(seen.live);
-        let live = format!("{}/{wanted}", seen.live);
-        let tone = match wanted - seen.live {
+        let expected = reply.n.max(seen.live);
+        let live = format!("{}/{expected}", seen.live);
+        let tone = match expected - seen.live {
             0 => Tone::Plain,
             1 => Tone::Warning,
             _ => Tone::Alarm,
         };
-        let down = seen.live < wanted;
+        let down = seen.live < expected;
         table.row(vec![
             format!("#{}", seen.partition).into(),
             tokens(settings, seen, reply.partition_bits).into(),
-            Cell::toned(replicas(settings, seen), if down { tone } else { Tone::Plain }),
-            Cell::toned(live, tone),
+            Cell::with_tone(replicas(settings, seen), if down { tone } else { Tone::Plain }),
+            Cell::with_tone(live, tone),
             worst_lag(seen, reply.observed_at_ms),
             lag::age_cell(oldest_check(seen), reply.observed_at_ms),
         ]);
@@ -306,7 +314,7 @@ fn worst_lag(seen: &PartitionView, now_ms: u64) -> Cell {
     };
     let Some(worst) = seen.replicas.iter().max_by_key(age) else { return "?".into() };
     let cell = lag::cell(worst.since_ms, worst.known, now_ms);
-    if age(&worst) == 0 { cell } else { cell.after(&worst.node) }
+    if age(&worst) == 0 { cell } else { cell.prefixed_with(&worst.node) }
 }
 
 fn oldest_check(seen: &PartitionView) -> u64 {
@@ -317,18 +325,18 @@ fn oldest_check(seen: &PartitionView) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
     use proto::token::Token;
     use proto::v1::{LayoutRef, Member};
 
     #[test]
     fn a_cell_shows_the_worst_of_its_partitions() {
-        let signs = signs(true);
-        assert_eq!(strip(&[3, 2, 1, 0], 3, signs), ['.', 'o', '!', 'X']);
-        assert_eq!(strip(&[1, 0], 1, signs), ['.', 'X']);
+        let signs = symbols(true);
+        assert_eq!(availability_strip(&[3, 2, 1, 0], 3, signs), ['.', 'o', '!', 'X']);
+        assert_eq!(availability_strip(&[1, 0], 1, signs), ['.', 'X']);
         let mut live = vec![3; 256];
         live[3] = 1;
-        let cells = strip(&live, 3, signs);
+        let cells = availability_strip(&live, 3, signs);
         assert_eq!((cells.len(), cells[0], cells[1]), (128, '.', '!'));
     }
 
@@ -374,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_counted_and_partitions_named() {
+    fn replicas_are_counted_and_listed_per_partition() {
         let up = |node| replica(node, NodeState::Up, 0, true);
         let reply =
             reply(vec![partition(0, [up("n1"), up("n2")]), partition(1, [up("n3"), up("n1")])]);
@@ -386,8 +394,8 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_replica_is_named_and_what_is_not_known_is_never_0() {
-        let settings = Settings::resolve(&Global::default(), &|_| None).unwrap();
+    fn worst_replica_is_named_and_unknown_lag_is_never_zero() {
+        let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         let (up, down) = (NodeState::Up, NodeState::Down);
         let mut rows = vec![
             partition(0, [replica("n1", up, 0, true), replica("n2", down, 8_000, true)]),
@@ -405,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_that_contradicts_itself_is_refused() {
+    fn inconsistent_layout_is_rejected() {
         let mut layout = layout();
         layout.tables[0].slots[3] = 9;
         let failure = ring(&ClusterView::default(), &layout, &reply(Vec::new())).unwrap_err();

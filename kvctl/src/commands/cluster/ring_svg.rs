@@ -16,11 +16,11 @@ const OUTER: f64 = 300.0;
 const INNER: f64 = 110.0;
 const BAND_MAX: f64 = 48.0;
 /// Horizontal position of the legend.
-const LIST_X: f64 = 660.0;
-const LIST_LINE: f64 = 22.0;
+const LEGEND_X: f64 = 660.0;
+const LEGEND_LINE_HEIGHT: f64 = 22.0;
 
 /// Renders the ring as an SVG document.
-pub(crate) fn of(
+pub(crate) fn render(
     layout: &LayoutView,
     keyspace: &Keyspace,
     table: &Table,
@@ -32,7 +32,7 @@ pub(crate) fn of(
             .advice("kvctl ring export -o json"));
     }
     let colors = colors(layout);
-    let listed = layout.members.len() as f64 * LIST_LINE + 60.0;
+    let listed = layout.members.len() as f64 * LEGEND_LINE_HEIGHT + 60.0;
     let height = listed.max(2.0 * CENTRE);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 900 {height}\" \
@@ -58,19 +58,19 @@ pub(crate) fn of(
                 "<path fill=\"{}\" d=\"{}\"><title>{span}: {}, replica {}</title></path>",
                 colors[slot],
                 arc(first, run.len(), partitions, outer, band - 1.0),
-                escaped(&layout.members[slot].name),
+                escape_xml(&layout.members[slot].name),
                 rank + 1,
             );
             first = last + 1;
         }
     }
-    svg += &words(layout, keyspace, partitions);
-    svg += &list(layout, table, &colors);
+    svg += &caption(layout, keyspace, partitions);
+    svg += &legend(layout, table, &colors);
     Ok(svg + "</svg>\n")
 }
 
 /// Renders the caption in the centre of the ring.
-fn words(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
+fn caption(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
     let depth = layout.layout.as_ref().map(|layout| layout.depth).unwrap_or_default();
     let lines = [
         format!("{}, ring {depth}", layout.cluster_name),
@@ -79,13 +79,16 @@ fn words(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String 
     ];
     let line = |(at, line): (usize, &String)| {
         let y = CENTRE - 15.0 + at as f64 * 20.0;
-        format!("<text x=\"{CENTRE}\" y=\"{y}\" text-anchor=\"middle\">{}</text>\n", escaped(line))
+        format!(
+            "<text x=\"{CENTRE}\" y=\"{y}\" text-anchor=\"middle\">{}</text>\n",
+            escape_xml(line)
+        )
     };
     lines.iter().enumerate().map(line).collect()
 }
 
 /// Renders the legend, which shows each node's colour and share.
-fn list(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
+fn legend(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
     let mut members: Vec<usize> = (0..layout.members.len()).collect();
     proto::sort::by(&mut members, |a, b| {
         natural::order(&layout.members[*a].name, &layout.members[*b].name)
@@ -95,16 +98,16 @@ fn list(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
         let copies = table.slots.iter().filter(|it| **it as usize == slot).count();
         let share = 100.0 * copies as f64 / table.slots.len() as f64;
         let member = &layout.members[slot];
-        let y = 40.0 + line as f64 * LIST_LINE;
+        let y = 40.0 + line as f64 * LEGEND_LINE_HEIGHT;
         let _ = writeln!(
             text,
-            "<rect x=\"{LIST_X}\" y=\"{}\" width=\"14\" height=\"14\" fill=\"{}\"/>\
+            "<rect x=\"{LEGEND_X}\" y=\"{}\" width=\"14\" height=\"14\" fill=\"{}\"/>\
              <text x=\"{}\" y=\"{y}\">{}  {}  {share:.1}%</text>",
             y - 12.0,
             colors[slot],
-            LIST_X + 22.0,
-            escaped(&member.name),
-            escaped(&member.zone),
+            LEGEND_X + 22.0,
+            escape_xml(&member.name),
+            escape_xml(&member.zone),
         );
     }
     text
@@ -149,7 +152,7 @@ fn colors(layout: &LayoutView) -> Vec<String> {
     (0..layout.members.len()).map(color).collect()
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -165,10 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn partitions_side_by_side_on_one_node_are_one_piece() {
+    fn adjacent_partitions_on_one_node_form_one_segment() {
         let keyspace = Keyspace { name: "a<b".into(), n: 2, ..Default::default() };
         let table = Table { n: 2, slots: vec![0, 1, 0, 2, 1, 2, 2, 2] };
-        let drawn = of(&layout(&["n1", "n2", "n3"], 2), &keyspace, &table).unwrap();
+        let drawn = render(&layout(&["n1", "n2", "n3"], 2), &keyspace, &table).unwrap();
         for piece in ["#0 to #1: n1, replica 1", "#2: n2, replica 1", "#1 to #3: n3, replica 2"] {
             assert!(drawn.contains(&format!("<title>{piece}</title>")), "{piece}: {drawn}");
         }
@@ -177,13 +180,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_has_the_whole_circle() {
+    fn single_node_fills_the_whole_circle() {
         assert_eq!(arc(0, 4, 4, 300.0, 40.0).matches('M').count(), 2);
         assert!(arc(0, 3, 4, 300.0, 40.0).contains(" 0 1 1 "), "the large-arc flag must be set");
     }
 
     #[test]
-    fn nodes_that_follow_each_other_look_different() {
+    fn consecutive_nodes_have_distinct_colors() {
         let names: Vec<String> = (0..24).map(|i| format!("n{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut colors = colors(&layout(&names, 8));
@@ -193,8 +196,8 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_too_fine_to_draw_is_refused() {
-        let refused = of(&layout(&["n1"], 15), &Keyspace::default(), &Table::default());
+    fn ring_with_too_many_partitions_is_rejected() {
+        let refused = render(&layout(&["n1"], 15), &Keyspace::default(), &Table::default());
         assert_eq!(refused.unwrap_err().exit, Exit::Refused);
     }
 }

@@ -1,7 +1,7 @@
 //! Queries how stopping a node, or changing N, R or W, would affect requests.
 
 use crate::args::{ModeArg, QuorumFlags};
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Tone};
@@ -20,7 +20,7 @@ pub(crate) struct SafeToStop {
 }
 
 impl SafeToStop {
-    pub(crate) fn of(safety: &NodeSafety) -> Self {
+    pub(crate) fn from_proto(safety: &NodeSafety) -> Self {
         Self {
             ok: (!safety.down).then_some(safety.safe),
             blocked_partitions: safety.partitions,
@@ -31,7 +31,7 @@ impl SafeToStop {
 
 /// The availability and consistency guarantees of a keyspace's quorum settings, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Meaning {
+pub(crate) struct QuorumGuarantees {
     n: u32,
     r: u32,
     w: u32,
@@ -45,8 +45,8 @@ pub(crate) struct Meaning {
     overlaps: bool,
 }
 
-impl Meaning {
-    pub(crate) fn of(meaning: &QuorumMeaning, partitions: u32) -> Self {
+impl QuorumGuarantees {
+    pub(crate) fn from_proto(meaning: &QuorumMeaning, partitions: u32) -> Self {
         Self {
             n: meaning.n,
             r: meaning.r,
@@ -63,36 +63,36 @@ impl Meaning {
 }
 
 /// Fetches which nodes are safe to stop.
-pub(crate) async fn of_nodes(connection: &Connection) -> Result<SafetyReply, Failure> {
-    ask(connection, GetSafetyRequest::default()).await
+pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyReply, Failure> {
+    fetch(connection, GetSafetyRequest::default()).await
 }
 
 /// Fetches the guarantees of a keyspace's current quorum settings and of the proposed ones.
-pub(crate) async fn of_quorum(
+pub(crate) async fn fetch_quorum_safety(
     connection: &Connection,
     keyspace: &str,
     QuorumFlags { n, r, w, mode }: QuorumFlags,
 ) -> Result<SafetyReply, Failure> {
-    let mode = mode.map(|mode| mode_of(mode).into());
-    ask(connection, GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode }).await
+    let mode = mode.map(|mode| wire_mode(mode).into());
+    fetch(connection, GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode }).await
 }
 
 /// Fetches the quorum guarantees together with the cluster view.
-pub(crate) async fn asked(
+pub(crate) async fn fetch_with_view(
     connection: &Connection,
     keyspace: &str,
     flags: QuorumFlags,
 ) -> Result<(ClusterView, SafetyReply), Failure> {
-    let reply = of_quorum(connection, keyspace, flags).await?;
+    let reply = fetch_quorum_safety(connection, keyspace, flags).await?;
     Ok((connection.view().await?, reply))
 }
 
-async fn ask(connection: &Connection, request: GetSafetyRequest) -> Result<SafetyReply, Failure> {
-    connection.call("fetching the safety report", Kind::Read, |_| request.clone()).await
+async fn fetch(connection: &Connection, request: GetSafetyRequest) -> Result<SafetyReply, Failure> {
+    connection.call("fetching the safety report", RetryPolicy::Read, |_| request.clone()).await
 }
 
 /// Converts a mode argument to its protobuf value.
-pub(crate) fn mode_of(mode: ModeArg) -> Mode {
+pub(crate) fn wire_mode(mode: ModeArg) -> Mode {
     match mode {
         ModeArg::Sloppy => Mode::Sloppy,
         ModeArg::Strict => Mode::Strict,
@@ -101,7 +101,7 @@ pub(crate) fn mode_of(mode: ModeArg) -> Mode {
 }
 
 /// Describes whether a node is safe to stop.
-pub(crate) fn words(safety: &NodeSafety) -> String {
+pub(crate) fn describe(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
         NodeSafety { safe: true, .. } => "yes".to_owned(),
@@ -115,8 +115,8 @@ pub(crate) fn words(safety: &NodeSafety) -> String {
 pub(crate) fn cell(safety: Option<&NodeSafety>) -> Cell {
     match safety {
         None => "?".into(),
-        Some(safety) if safety.safe || safety.down => words(safety).into(),
-        Some(safety) => Cell::toned(words(safety), Tone::Warning),
+        Some(safety) if safety.safe || safety.down => describe(safety).into(),
+        Some(safety) => Cell::with_tone(describe(safety), Tone::Warning),
     }
 }
 
@@ -125,11 +125,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_may_be_stopped_or_not_or_is_down_already() {
+    fn node_is_safe_unsafe_or_already_down() {
         let of = |down, safe, partitions| {
             let safety = NodeSafety { down, safe, partitions, ..Default::default() };
-            let json = serde_json::to_value(SafeToStop::of(&safety)).unwrap();
-            (words(&safety), json["ok"].clone())
+            let json = serde_json::to_value(SafeToStop::from_proto(&safety)).unwrap();
+            (describe(&safety), json["ok"].clone())
         };
         assert_eq!(of(false, true, 0), ("yes".into(), true.into()));
         let no = "no: 7 partitions below R or W";

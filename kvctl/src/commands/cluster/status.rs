@@ -1,7 +1,7 @@
 //! `status`: a short summary of the cluster. Use `check` to evaluate its health in scripts.
 
 use super::nodes::{Node, disagreements, table};
-use super::op_view::{StuckJson, stuck_words};
+use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
 use crate::advice;
 use crate::commands::cluster::safety;
@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::table::{Table, Tone};
-use crate::output::{self, Answer, Envelope};
+use crate::output::{self, CommandResult, Envelope};
 use crate::printable::printable;
 use crate::time::rfc3339;
 use proto::format::hex;
@@ -44,7 +44,7 @@ struct OpJson {
     copies_total: String,
     copies_done: String,
     /// The step that the operation is waiting for, if it has stalled for a minute.
-    stuck: Option<StuckJson>,
+    stuck: Option<StallJson>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
@@ -57,26 +57,27 @@ struct VerdictJson {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let text = text(settings, connection, &view).await?;
+    let text = render(settings, connection, &view).await?;
     output::write(text.as_bytes())?;
     Ok(Exit::Ok)
 }
 
 /// Renders the status of a view in the selected output format.
-pub(crate) async fn text(
+pub(crate) async fn render(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
 ) -> Result<String, Failure> {
     // Show the status even if the node cannot report which nodes are safe to stop.
-    let safety = safety::of_nodes(connection).await.map(|reply| reply.nodes).unwrap_or_default();
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.status/v1", view, status(view, &safety)),
+    let safety =
+        safety::fetch_node_safety(connection).await.map(|reply| reply.nodes).unwrap_or_default();
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.status/v1", view, status(view, &safety)),
         heading: cluster_line(view)
             + &verdict_lines(settings, &view.verdict.clone().unwrap_or_default())
             + &ops_lines(settings, &view.ops, view.observed_at_ms)
             + &disagreements(settings, view),
-        table: nodes(settings, view, &safety),
+        table: node_table(settings, view, &safety),
         names: vec![view.name.clone()],
     };
     answer.text(settings)
@@ -85,27 +86,27 @@ pub(crate) async fn text(
 fn status(view: &ClusterView, safety: &[NodeSafety]) -> Status {
     let verdict = view.verdict.clone().unwrap_or_default();
     let node = |node: &proto::v1::NodeView| {
-        let safe = of_node(safety, &node.name).map(SafeToStop::of).unwrap_or_default();
-        Node::of(node, view.observed_at_ms).with_safety(safe)
+        let safe = find_safety(safety, &node.name).map(SafeToStop::from_proto).unwrap_or_default();
+        Node::from_view(node, view.observed_at_ms).with_safety(safe)
     };
     Status {
-        nodes_up: up(view),
+        nodes_up: count_up(view),
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
-        keyspaces: view.keyspaces.iter().map(KeyspaceJson::of).collect(),
-        ops: view.ops.iter().map(OpJson::of).collect(),
+        keyspaces: view.keyspaces.iter().map(KeyspaceJson::from_view).collect(),
+        ops: view.ops.iter().map(OpJson::from_summary).collect(),
         verdict: VerdictJson {
-            level: level(verdict.level()).0,
+            level: severity_style(verdict.level()).0,
             headline: verdict.headline,
             impact: verdict.impact,
-            next: advice::here(&verdict.next),
+            next: advice::with_current_flags(&verdict.next),
         },
     }
 }
 
 impl OpJson {
-    fn of(op: &OpSummary) -> Self {
+    fn from_summary(op: &OpSummary) -> Self {
         Self {
             op: op.id.clone(),
             line: op.line.clone(),
@@ -115,14 +116,14 @@ impl OpJson {
             progress_ratio: summary_progress(op).unwrap_or(0.0),
             copies_total: op.copies_total.to_string(),
             copies_done: op.copies_done.to_string(),
-            stuck: op.stuck.as_ref().map(StuckJson::of),
+            stuck: op.stuck.as_ref().map(StallJson::from_proto),
         }
     }
 }
 
 /// Builds the node table, including whether each node is safe to stop given the R and W of keyspace
 /// "default".
-fn nodes(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
+fn node_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
     let mut table = table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let mut default = keyspaces.filter(|keyspace| keyspace.name == "default");
@@ -130,12 +131,12 @@ fn nodes(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Tabl
         Some(keyspace) => format!("SAFE TO STOP (R{}/W{})", keyspace.r, keyspace.w),
         None => "SAFE TO STOP".to_owned(),
     };
-    let cells = view.nodes.iter().map(|node| safety::cell(of_node(safety, &node.name)));
+    let cells = view.nodes.iter().map(|node| safety::cell(find_safety(safety, &node.name)));
     table.insert("ADDRESS", title, cells.collect());
     table
 }
 
-fn of_node<'a>(safety: &'a [NodeSafety], name: &str) -> Option<&'a NodeSafety> {
+fn find_safety<'a>(safety: &'a [NodeSafety], name: &str) -> Option<&'a NodeSafety> {
     safety.iter().find(|safety| safety.node == name)
 }
 
@@ -160,7 +161,7 @@ fn ops_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
         }
         let stuck = op.stuck.as_ref().map(|stuck| {
             let warning = if settings.ascii { "!" } else { "▲" };
-            format!("  {warning} stuck  {}\n", printable(&stuck_words(settings, stuck, now_ms)))
+            format!("  {warning} stuck  {}\n", printable(&describe_stall(settings, stuck, now_ms)))
         });
         format!("{on}{sign}{off} {}\n", printable(&words)) + &stuck.unwrap_or_default()
     };
@@ -177,13 +178,13 @@ pub(crate) fn cluster_line(view: &ClusterView) -> String {
         printable(&view.name),
         id.get(..8).unwrap_or(&id),
         view.layout_agreed,
-        up(view),
+        count_up(view),
         printable(&view.viewpoint),
     )
 }
 
 fn verdict_lines(settings: &Settings, verdict: &Verdict) -> String {
-    let (name, sign, plain, tone) = level(verdict.level());
+    let (name, sign, plain, tone) = severity_style(verdict.level());
     let sign = if settings.ascii { plain } else { sign };
     let (on, off) = match tone.sequence() {
         on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
@@ -196,18 +197,18 @@ fn verdict_lines(settings: &Settings, verdict: &Verdict) -> String {
     }
     text.push('\n');
     if !verdict.next.is_empty() {
-        text += &format!("  next  {}\n", printable(&advice::here(&verdict.next)));
+        text += &format!("  next  {}\n", printable(&advice::with_current_flags(&verdict.next)));
     }
     text
 }
 
-fn up(view: &ClusterView) -> usize {
+fn count_up(view: &ClusterView) -> usize {
     let up = |node: &&proto::v1::NodeView| node.state() == NodeState::Up;
     view.nodes.iter().filter(up).count()
 }
 
 /// Returns a severity's name, symbol, ASCII symbol and tone.
-fn level(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
+fn severity_style(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
     match level {
         Level::Ok => ("ok", "●", "*", Tone::Plain),
         Level::Degraded => ("degraded", "▲", "!", Tone::Warning),
@@ -219,12 +220,12 @@ fn level(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
     use proto::v1::{LayoutRef, NodeView, Stuck};
 
     #[test]
-    fn what_is_under_way_has_a_line() {
-        let settings = Settings::resolve(&Global::default(), &|_| None).unwrap();
+    fn each_running_operation_has_a_line() {
+        let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         let op = OpSummary {
             id: "op-7f3a1b2c".into(),
             line: "+ n13 zone a".into(),
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_head_says_which_cluster_and_how_it_is() {
+    fn header_shows_cluster_identity_and_health() {
         let node = |name: &str, state: NodeState| NodeView {
             name: name.into(),
             state: state as i32,
@@ -280,7 +281,7 @@ mod tests {
             impact: "reads ok".into(),
             next: "restart n2".into(),
         };
-        let settings = Settings::resolve(&Global::default(), &|_| None).unwrap();
+        let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
             verdict_lines(&settings, &verdict),
             "▲ DEGRADED  n2 down 12s: reads ok\n  next  restart n2\n"

@@ -8,7 +8,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use proto::format::hex;
 use proto::v1::{ClusterView, NodeState, SeenBy};
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use serde::Serialize;
 /// One node's view of the cluster, in JSON output. Fields are null or empty if the node has not
 /// reported.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Opinion {
+pub(crate) struct PeerStates {
     node: String,
     state: &'static str,
     ring: Option<String>,
@@ -32,33 +32,35 @@ pub(crate) struct Opinion {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = fresh_view::view(connection).await?;
-    let opinions: Vec<Opinion> = view.nodes.iter().map(|node| opinion(&view, &node.name)).collect();
-    let answer = Answer {
+    let reports: Vec<PeerStates> =
+        view.nodes.iter().map(|node| peer_states(&view, &node.name)).collect();
+    let answer = CommandResult {
         heading: cluster_line(&view),
-        table: table(settings, &view, &opinions),
-        names: opinions.iter().map(|opinion| opinion.node.clone()).collect(),
-        envelope: &Envelope::of_view("kvctl.ring.views/v1", &view, opinions),
+        table: table(settings, &view, &reports),
+        names: reports.iter().map(|opinion| opinion.node.clone()).collect(),
+        envelope: &Envelope::from_view("kvctl.ring.views/v1", &view, reports),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
 }
 
-fn opinion(view: &ClusterView, name: &str) -> Opinion {
+fn peer_states(view: &ClusterView, name: &str) -> PeerStates {
     let own = view.nodes.iter().find(|node| node.name == name);
-    let said: Vec<(&str, &SeenBy)> = view
+    let report: Vec<(&str, &SeenBy)> = view
         .nodes
         .iter()
-        .flat_map(|of| of.seen_by.iter().map(|said| (of.name.as_str(), said)))
-        .filter(|(_, said)| said.node == name)
+        .flat_map(|of| of.seen_by.iter().map(|report| (of.name.as_str(), report)))
+        .filter(|(_, report)| report.node == name)
         .collect();
     let of = |wanted: NodeState| {
-        let same = said.iter().filter(|(_, said)| state_name(said.state()) == state_name(wanted));
+        let same =
+            report.iter().filter(|(_, report)| state_name(report.state()) == state_name(wanted));
         same.map(|(of, _)| (*of).to_owned()).collect::<Vec<_>>()
     };
-    let has_no_link = |said: &SeenBy| !said.linked && said.since_ms > 0;
-    let unlinked = said.iter().filter(|(_, said)| has_no_link(said));
+    let has_no_link = |report: &SeenBy| !report.linked && report.since_ms > 0;
+    let unlinked = report.iter().filter(|(_, report)| has_no_link(report));
     let layout = own.and_then(|node| node.layout.as_ref());
-    Opinion {
+    PeerStates {
         node: name.to_owned(),
         state: own.map_or("unknown", |node| state_name(node.state())),
         ring: layout.map(|layout| layout.depth.to_string()),
@@ -71,28 +73,28 @@ fn opinion(view: &ClusterView, name: &str) -> Opinion {
     }
 }
 
-fn table(settings: &Settings, view: &ClusterView, opinions: &[Opinion]) -> Table {
+fn table(settings: &Settings, view: &ClusterView, reports: &[PeerStates]) -> Table {
     let titles =
         ["NODE", "STATE", "RING", "LAYOUT", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
-    let mut table = Table::new(&titles).sparing(&["LAYOUT", "UNKNOWN"]);
+    let mut table = Table::new(&titles).with_optional_columns(&["LAYOUT", "UNKNOWN"]);
     let agreed = view.layout.as_ref().map(|layout| hex(&layout.id));
-    for (node, said) in view.nodes.iter().zip(opinions) {
+    for (node, report) in view.nodes.iter().zip(reports) {
         let names = |names: &[String], tone: Tone| match names {
             [] => Cell::from("-"),
-            names => Cell::toned(names.join(" "), tone),
+            names => Cell::with_tone(names.join(" "), tone),
         };
-        let other = if said.layout == agreed { Tone::Plain } else { Tone::Warning };
-        let layout = said.layout.as_deref().map(|id| id.get(..8).unwrap_or(id));
+        let other = if report.layout == agreed { Tone::Plain } else { Tone::Warning };
+        let layout = report.layout.as_deref().map(|id| id.get(..8).unwrap_or(id));
         table.row(vec![
-            said.node.as_str().into(),
+            report.node.as_str().into(),
             node_state_cell(settings, node),
-            Cell::toned(said.ring.as_deref().unwrap_or("?"), other),
-            Cell::toned(layout.unwrap_or("?"), other),
-            names(&said.up, Tone::Plain),
-            names(&said.suspect, Tone::Warning),
-            names(&said.down, Tone::Warning),
-            names(&said.unknown, Tone::Plain),
-            names(&said.unlinked, Tone::Warning),
+            Cell::with_tone(report.ring.as_deref().unwrap_or("?"), other),
+            Cell::with_tone(layout.unwrap_or("?"), other),
+            names(&report.up, Tone::Plain),
+            names(&report.suspect, Tone::Warning),
+            names(&report.down, Tone::Warning),
+            names(&report.unknown, Tone::Plain),
+            names(&report.unlinked, Tone::Warning),
         ]);
     }
     table
@@ -104,8 +106,8 @@ mod tests {
     use proto::v1::{LayoutRef, NodeView};
 
     #[test]
-    fn what_is_said_of_each_node_is_told_by_who_says_it() {
-        let said = |node: &str, state: NodeState, linked| SeenBy {
+    fn views_are_grouped_by_reporting_node() {
+        let report = |node: &str, state: NodeState, linked| SeenBy {
             node: node.into(),
             state: state as i32,
             since_ms: 5,
@@ -119,20 +121,23 @@ mod tests {
         };
         let view = ClusterView {
             nodes: vec![
-                node("n1", vec![said("n2", NodeState::Up, true)]),
-                node("n2", vec![said("n1", NodeState::Down, false)]),
-                node("n3", vec![said("n1", NodeState::Up, true), said("n2", NodeState::Up, false)]),
+                node("n1", vec![report("n2", NodeState::Up, true)]),
+                node("n2", vec![report("n1", NodeState::Down, false)]),
+                node(
+                    "n3",
+                    vec![report("n1", NodeState::Up, true), report("n2", NodeState::Up, false)],
+                ),
             ],
             ..Default::default()
         };
-        let first = opinion(&view, "n1");
+        let first = peer_states(&view, "n1");
         assert_eq!(
             (first.up, first.down, first.unlinked),
             (vec!["n3".into()], vec!["n2".into()], vec!["n2".into()])
         );
-        let second = opinion(&view, "n2");
+        let second = peer_states(&view, "n2");
         assert_eq!((second.up.len(), second.unlinked), (2, vec!["n3".to_owned()]));
         assert_eq!(second.ring.as_deref(), Some("3"));
-        assert!(opinion(&view, "n3").up.is_empty(), "n3 has not reported any view");
+        assert!(peer_states(&view, "n3").up.is_empty(), "n3 has not reported any view");
     }
 }

@@ -38,15 +38,15 @@ pub(crate) async fn status(
     let mut seen = Instant::now();
     loop {
         let answer = connection.view().await;
-        let view = poller.bear(connection, answer).await?;
+        let view = poller.tolerate(connection, answer).await?;
         match &view {
             Some(view) if is_drawn => {
-                (drawn, seen) = (frame(settings, connection, view).await?, Instant::now());
+                (drawn, seen) = (render_frame(settings, connection, view).await?, Instant::now());
                 draw(&mut screen, &drawn)?;
             }
-            Some(view) => report(settings, connection, before.as_ref(), view).await?,
+            Some(view) => report_changes(settings, connection, before.as_ref(), view).await?,
             None if is_drawn => {
-                let (age, why) = (duration::format(seen.elapsed()), poller.unanswered());
+                let (age, why) = (duration::format(seen.elapsed()), poller.last_error());
                 let late = format!("STALE {age}, no response: {}\n", printable(why));
                 draw(&mut screen, &(late + &drawn))?;
             }
@@ -58,43 +58,43 @@ pub(crate) async fn status(
 }
 
 /// Renders the status for the terminal's current width.
-async fn frame(
+async fn render_frame(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
 ) -> Result<String, Failure> {
-    let (columns, _) = size();
+    let (columns, _) = terminal_dimensions();
     let stdout = Stream { columns: Some(columns), ..settings.stdout };
     let settings = Settings { stdout, ..settings.clone() };
-    status::text(&settings, connection, view).await
+    status::render(&settings, connection, view).await
 }
 
 fn draw(screen: &mut Screen, text: &str) -> Result<(), Failure> {
-    let (columns, height) = size();
+    let (columns, height) = terminal_dimensions();
     output::write(screen.draw(text, columns, height).as_bytes())
 }
 
-fn size() -> (usize, usize) {
+fn terminal_dimensions() -> (usize, usize) {
     let size = terminal_size_of(io::stdout());
     size.map_or((80, 24), |(Width(columns), Height(height))| (columns.into(), height.into()))
 }
 
 /// Prints the initial health summary, and afterwards only the changes.
-async fn report(
+async fn report_changes(
     settings: &Settings,
     connection: &Connection,
     before: Option<&ClusterView>,
     view: &ClusterView,
 ) -> Result<(), Failure> {
     let changes = match before {
-        Some(before) => differences::between(before, view, settings.ascii),
-        None => vec![differences::verdict(&view.verdict.clone().unwrap_or_default())],
+        Some(before) => differences::describe_changes(before, view, settings.ascii),
+        None => vec![differences::format_verdict(&view.verdict.clone().unwrap_or_default())],
     };
     if changes.is_empty() {
         return Ok(());
     }
     if settings.format == Format::Jsonl {
-        return output::write(status::text(settings, connection, view).await?.as_bytes());
+        return output::write(status::render(settings, connection, view).await?.as_bytes());
     }
     let at = rfc3339(view.observed_at_ms);
     let lines = changes.iter().map(|change| format!("{at}  {}\n", printable(change)));

@@ -2,11 +2,12 @@
 
 use super::get::not_found;
 use super::put::{
-    TRIES_MAX, condition, current, given_context, replaceable, report, request_id, strict,
+    TRIES_MAX, check_replaceable, condition, given_context, read_current, report, request_id,
+    strict_override,
 };
 use crate::args::Delete;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -18,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The JSON output of a delete that found no value.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Nothing {
+pub(crate) struct KeyAbsent {
     schema: &'static str,
     key: String,
     key_b64: String,
@@ -32,7 +33,7 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Delete,
 ) -> Result<Exit, Failure> {
-    let keys = key::many(args.keys.clone())?;
+    let keys = key::parse_many(args.keys.clone())?;
     let given = match condition(false, args.if_context.as_deref())? {
         Some((_, context)) => Some(context),
         None => given_context(&args.causality)?,
@@ -41,23 +42,23 @@ pub(crate) async fn run(
         return Err(Failure::usage("a context can only be used with a single key"));
     }
     if let [key] = keys.as_slice() {
-        one(settings, connection, &args, key, given).await?;
+        delete_key(settings, connection, &args, key, given).await?;
         return Ok(Exit::Ok);
     }
     let (mut done, mut failed) = (0, Vec::new());
     for key in &keys {
-        match one(settings, connection, &args, key, given.clone()).await {
+        match delete_key(settings, connection, &args, key, given.clone()).await {
             Ok(()) => done += 1,
             Err(failure) if failure.exit == Exit::BrokenPipe => return Err(failure),
-            Err(failure) => failed.push(failure.report(settings.shape())),
+            Err(failure) => failed.push(failure.report(settings.error_format())),
         }
     }
-    Ok(Exit::of_many(done, &failed))
+    Ok(Exit::from_outcomes(done, &failed))
 }
 
 /// Deletes one key. In a linearizable keyspace, the context that is read first acts as a condition.
 /// The user did not ask for a condition, so a concurrent write causes a retry.
-async fn one(
+async fn delete_key(
     settings: &Settings,
     connection: &Connection,
     args: &Delete,
@@ -65,15 +66,15 @@ async fn one(
     given: Option<Bytes>,
 ) -> Result<(), Failure> {
     for _ in 1..TRIES_MAX {
-        match attempt(settings, connection, args, key, given.clone()).await {
+        match try_delete(settings, connection, args, key, given.clone()).await {
             Err(failure) if given.is_none() && failure.code() == "CONDITION_FAILED" => {}
             outcome => return outcome,
         }
     }
-    attempt(settings, connection, args, key, given).await
+    try_delete(settings, connection, args, key, given).await
 }
 
-async fn attempt(
+async fn try_delete(
     settings: &Settings,
     connection: &Connection,
     args: &Delete,
@@ -83,7 +84,7 @@ async fn attempt(
     let read_first = given.is_none() || args.must_exist;
     let mut context = given.clone().unwrap_or_default();
     if read_first {
-        let found = current(settings, connection, key).await?;
+        let found = read_current(settings, connection, key).await?;
         if found.reply.siblings.is_empty() && args.must_exist {
             return Err(not_found(settings, key));
         }
@@ -91,9 +92,9 @@ async fn attempt(
             // An empty result from one replica is inconclusive, because other replicas may have a
             // value.
             if found.reply.siblings.is_empty() && found.by_quorum {
-                return nothing_to_delete(settings, key);
+                return report_absent(settings, key);
             }
-            replaceable(key, &found.reply, args.causality.resolve, "delete")?;
+            check_replaceable(key, &found.reply, args.causality.resolve, "delete")?;
             context = found.reply.context;
         }
     }
@@ -102,7 +103,7 @@ async fn attempt(
         key: key.clone(),
         context,
         w: args.quorum.w,
-        strict: strict(&args.quorum),
+        strict: strict_override(&args.quorum),
         explain: args.explain,
         only_if: only_if.into(),
         ..DeleteRequest::default()
@@ -119,9 +120,9 @@ pub(crate) async fn send(
 ) -> Result<WriteReply, Failure> {
     let (keyspace, request_id) = (settings.keyspace.clone(), request_id()?);
     let delete = DeleteRequest { keyspace, request_id, ..delete };
-    let (doing, was_sent) = (format!("delete {}", key::show(&delete.key)), AtomicBool::new(false));
+    let (action, was_sent) = (format!("delete {}", key::show(&delete.key)), AtomicBool::new(false));
     connection
-        .call(&doing, Kind::Write, |budget| DeleteRequest {
+        .call(&action, RetryPolicy::Write, |budget| DeleteRequest {
             timeout_ms: server_ms(budget),
             retry: was_sent.swap(true, Ordering::Relaxed),
             ..delete.clone()
@@ -129,11 +130,11 @@ pub(crate) async fn send(
         .await
 }
 
-fn nothing_to_delete(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
+fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
     if !settings.format.is_json() {
         return Ok(());
     }
-    let answer = Nothing {
+    let answer = KeyAbsent {
         schema: "kvctl.delete/v1",
         key: key::show(key),
         key_b64: value::base64(key),

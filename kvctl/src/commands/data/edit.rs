@@ -1,7 +1,7 @@
 //! `edit`: opens a value in an editor and writes it back with the causal context that was read.
 
 use super::get::fetch;
-use super::put::{Writing, as_long_as, report, send};
+use super::put::{PutParams, remaining_ttl, report, send};
 use crate::args::Edit;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -18,15 +18,15 @@ use std::path::Path;
 use tokio::process::Command;
 
 /// Prefix of the marker lines that separate siblings.
-const MARK: &str = "<<<<<<< kvctl: value ";
+const SIBLING_MARKER: &str = "<<<<<<< kvctl: value ";
 
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     args: Edit,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key)?;
-    let typed = key::typed(&key);
+    let key = key::parse_one(args.key)?;
+    let typed = key::shell_argument(&key);
     if settings.unattended {
         let what = "editing requires an interactive terminal";
         return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", what).advice(format!(
@@ -39,23 +39,23 @@ pub(crate) async fn run(
         return Err(Failure::new(Exit::Refused, "BINARY_TO_EDITOR", what)
             .advice(format!("kvctl get {typed} --out FILE")));
     }
-    let before = shown(&found.siblings);
+    let before = editable_text(&found.siblings);
     let folder = tempfile::Builder::new().prefix("kvctl-edit-").tempdir();
     let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
     // Name the file after the key, so that the editor can detect its type.
     let path = folder.path().join(key::file_name(&key));
     std::fs::write(&path, &before).map_err(|error| Failure::file(&path, &error))?;
-    open(settings, &path).await?;
+    run_editor(settings, &path).await?;
     let after = std::fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
-    let Some(value) = changed(&before, after) else {
+    let Some(value) = edited_value(&before, after) else {
         note(settings, "the value is unchanged; nothing was written");
         return Ok(Exit::Ok);
     };
     let stored = async {
-        check(&value)?;
+        check_no_markers(&value)?;
         check_size(value.len())?;
-        let ttl_ms = as_long_as(&found.siblings, now_ms());
-        let write = Writing::new(&key, (value, found.context), ttl_ms)?;
+        let ttl_ms = remaining_ttl(&found.siblings, now_ms());
+        let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
         send(settings, connection, write, &args.quorum).await
     };
     match stored.await {
@@ -70,14 +70,14 @@ pub(crate) async fn run(
 }
 
 /// Runs the editor and waits for it to exit. Ctrl-C is left to the editor in the meantime.
-async fn open(settings: &Settings, path: &Path) -> Result<(), Failure> {
+async fn run_editor(settings: &Settings, path: &Path) -> Result<(), Failure> {
     let env = filled(|name| std::env::var(name).ok());
     let editor = env("VISUAL").or_else(|| env("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     let mut command = Command::new("sh");
     command.arg("-c").arg(format!("{editor} \"$1\"")).arg("sh").arg(path);
-    settings.parting.hold(true);
+    settings.interrupt_notice.ignore_interrupts(true);
     let ended = command.status().await;
-    settings.parting.hold(false);
+    settings.interrupt_notice.ignore_interrupts(false);
     let failed = |why: String| {
         Failure::new(Exit::Refused, "EDITOR_FAILED", format!("editor {editor} failed"))
             .why(why)
@@ -92,7 +92,7 @@ async fn open(settings: &Settings, path: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the text to edit: the value, or all siblings with a marker line before each.
-fn shown(siblings: &[Sibling]) -> Vec<u8> {
+fn editable_text(siblings: &[Sibling]) -> Vec<u8> {
     let [first, rest @ ..] = siblings else { return Vec::new() };
     if rest.is_empty() {
         return first.value.to_vec();
@@ -104,7 +104,7 @@ fn shown(siblings: &[Sibling]) -> Vec<u8> {
     for (number, sibling) in siblings.iter().enumerate() {
         let at = time_of_day(sibling.written_at_ms);
         let line = format!(
-            "{MARK}{number}, written at {at}. Merge the values and delete these marker \
+            "{SIBLING_MARKER}{number}, written at {at}. Merge the values and delete these marker \
              lines{hint}\n"
         );
         text.extend_from_slice(line.as_bytes());
@@ -118,7 +118,7 @@ fn shown(siblings: &[Sibling]) -> Vec<u8> {
 
 /// Returns the saved text if it differs from the original. Removes a trailing newline that the
 /// editor added.
-fn changed(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
+fn edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;
     }
@@ -129,12 +129,13 @@ fn changed(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
 }
 
 /// Rejects text that still contains sibling markers.
-fn check(value: &[u8]) -> Result<(), Failure> {
-    let is_mark = |line: &[u8]| line.starts_with(MARK.as_bytes());
+fn check_no_markers(value: &[u8]) -> Result<(), Failure> {
+    let is_mark = |line: &[u8]| line.starts_with(SIBLING_MARKER.as_bytes());
     if !value.split(|byte| *byte == b'\n').any(is_mark) {
         return Ok(());
     }
-    let what = format!("the text still contains a marker line starting with {:?}", MARK.trim());
+    let what =
+        format!("the text still contains a marker line starting with {:?}", SIBLING_MARKER.trim());
     Err(Failure::new(Exit::Conflict, "SIBLINGS", what).state("nothing was written"))
 }
 
@@ -151,8 +152,8 @@ mod tests {
     }
 
     #[test]
-    fn a_newline_that_the_editor_adds_is_not_the_writers() {
-        let changed = |before: &str, after: &str| changed(before.as_bytes(), after.into());
+    fn trailing_newline_added_by_the_editor_is_removed() {
+        let changed = |before: &str, after: &str| edited_value(before.as_bytes(), after.into());
         assert_eq!(changed("a", "a"), None);
         assert_eq!(changed("a", "a\n"), None);
         assert_eq!(changed("a", "b\n").unwrap(), "b");
@@ -163,17 +164,17 @@ mod tests {
     }
 
     #[test]
-    fn several_values_have_to_be_made_one() {
-        assert_eq!(shown(&siblings(&["only"])), b"only");
-        assert_eq!(shown(&[]), b"");
-        let text = shown(&siblings(&["one", "two\n"]));
+    fn siblings_must_be_merged_before_saving() {
+        assert_eq!(editable_text(&siblings(&["only"])), b"only");
+        assert_eq!(editable_text(&[]), b"");
+        let text = editable_text(&siblings(&["one", "two\n"]));
         let lines: Vec<&str> = std::str::from_utf8(&text).unwrap().lines().collect();
         assert!(lines[0].starts_with("<<<<<<< kvctl: value 0, written at 00:00:00Z"), "{lines:?}");
         assert_eq!((lines[1], lines[3], lines.len()), ("one", "two", 4));
         assert!(!lines[0].contains("counter"));
-        let parts = String::from_utf8(shown(&siblings(&["10", "20"]))).unwrap();
+        let parts = String::from_utf8(editable_text(&siblings(&["10", "20"]))).unwrap();
         assert!(parts.contains("its sum is 30\n10\n"), "{parts}");
-        assert_eq!(check(&text).unwrap_err().exit, Exit::Conflict);
-        assert!(check(b"one\ntwo\n<<<<<<< another's").is_ok());
+        assert_eq!(check_no_markers(&text).unwrap_err().exit, Exit::Conflict);
+        assert!(check_no_markers(b"one\ntwo\n<<<<<<< another's").is_ok());
     }
 }

@@ -1,6 +1,6 @@
 //! `exists`: reports through the exit code whether a key has a value.
 
-use super::get::outline;
+use super::get::fetch_metadata;
 use crate::args::Exists;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// The JSON output of `exists`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Answer {
+pub(crate) struct ExistsOutput {
     schema: &'static str,
     key: String,
     key_b64: String,
@@ -27,11 +27,11 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Exists,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key)?;
-    let reply = outline(settings, connection, &key, args.r).await?;
+    let key = key::parse_one(args.key)?;
+    let reply = fetch_metadata(settings, connection, &key, args.r).await?;
     let exists = !reply.siblings.is_empty();
     if settings.format.is_json() {
-        let answer = Answer {
+        let answer = ExistsOutput {
             schema: "kvctl.exists/v1",
             key: key::show(&key),
             key_b64: value::base64(&key),

@@ -1,11 +1,11 @@
 //! `get`: reads keys. A single value is printed byte for byte. kvctl never chooses between
 //! siblings.
 
-use super::participants::{Quorum, explanation};
+use super::participants::{Quorum, explain_table};
 use crate::args::format::Format;
 use crate::args::{Get, SiblingChoice};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output;
@@ -21,7 +21,7 @@ use std::path::Path;
 
 /// The JSON output of `get`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Answer {
+pub(crate) struct GetOutput {
     schema: &'static str,
     key: String,
     key_b64: String,
@@ -58,7 +58,7 @@ pub(crate) struct Dot {
 }
 
 impl Dot {
-    pub(crate) fn of(dot: proto::v1::Dot) -> Self {
+    pub(crate) fn from_proto(dot: proto::v1::Dot) -> Self {
         Self { actor: format!("{:016x}", dot.actor), counter: dot.counter.to_string() }
     }
 }
@@ -68,23 +68,23 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Get,
 ) -> Result<Exit, Failure> {
-    let keys = key::many(args.keys.clone())?;
-    check(settings, &args, keys.len())?;
+    let keys = key::parse_many(args.keys.clone())?;
+    validate_args(settings, &args, keys.len())?;
     if let Some(folder) = &args.out_dir {
         std::fs::create_dir_all(folder).map_err(|error| Failure::file(folder, &error))?;
     }
     if let [key] = keys.as_slice() {
-        return one(settings, connection, &args, key).await;
+        return get_key(settings, connection, &args, key).await;
     }
     let (mut done, mut failed) = (0, Vec::new());
     for key in &keys {
-        match one(settings, connection, &args, key).await {
+        match get_key(settings, connection, &args, key).await {
             Ok(_) => done += 1,
             Err(failure) if failure.exit == Exit::BrokenPipe => return Err(failure),
-            Err(failure) => failed.push(failure.report(settings.shape())),
+            Err(failure) => failed.push(failure.report(settings.error_format())),
         }
     }
-    Ok(Exit::of_many(done, &failed))
+    Ok(Exit::from_outcomes(done, &failed))
 }
 
 /// Reads a key and verifies its values' checksums. `r` overrides the keyspace's read quorum.
@@ -96,30 +96,31 @@ pub(crate) async fn fetch(
     explain: bool,
 ) -> Result<GetReply, Failure> {
     let request = GetRequest { key: key.clone(), r, explain, ..GetRequest::default() };
-    let reply = ask(settings, connection, request).await?;
+    let reply = send_get(settings, connection, request).await?;
     reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
     Ok(reply)
 }
 
 /// Reads a key's metadata without its values.
-pub(crate) async fn outline(
+pub(crate) async fn fetch_metadata(
     settings: &Settings,
     connection: &Connection,
     key: &Bytes,
     r: Option<u32>,
 ) -> Result<GetReply, Failure> {
     let (key, without_values) = (key.clone(), true);
-    ask(settings, connection, GetRequest { key, r, without_values, ..GetRequest::default() }).await
+    send_get(settings, connection, GetRequest { key, r, without_values, ..GetRequest::default() })
+        .await
 }
 
-async fn ask(
+async fn send_get(
     settings: &Settings,
     connection: &Connection,
     request: GetRequest,
 ) -> Result<GetReply, Failure> {
-    let doing = format!("get {}", key::show(&request.key));
+    let action = format!("get {}", key::show(&request.key));
     connection
-        .call(&doing, Kind::Read, |budget| {
+        .call(&action, RetryPolicy::Read, |budget| {
             let (keyspace, timeout_ms) = (settings.keyspace.clone(), server_ms(budget));
             GetRequest { keyspace, timeout_ms, ..request.clone() }
         })
@@ -127,7 +128,7 @@ async fn ask(
 }
 
 /// Returns the error for a key with siblings, which lists them.
-pub(crate) fn several(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
+pub(crate) fn siblings_error(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
     let shown = key::show(key);
     let sizes: Vec<String> =
         siblings.iter().map(|s| proto::format::size(s.value.len() as u64)).collect();
@@ -173,7 +174,7 @@ pub(crate) fn write_context(path: Option<&Path>, context: &[u8]) -> Result<(), F
 }
 
 /// Rejects invalid flag combinations.
-fn check(settings: &Settings, args: &Get, keys: usize) -> Result<(), Failure> {
+fn validate_args(settings: &Settings, args: &Get, keys: usize) -> Result<(), Failure> {
     let json = settings.format.is_json();
     if keys > 1 && args.out_dir.is_none() && (!json || args.out.is_some()) {
         return Err(Failure::usage("reading several keys requires --out-dir DIR or -o json"));
@@ -188,7 +189,7 @@ fn check(settings: &Settings, args: &Get, keys: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn one(
+async fn get_key(
     settings: &Settings,
     connection: &Connection,
     args: &Get,
@@ -198,7 +199,7 @@ async fn one(
     let to_files = args.out.is_some() || args.out_dir.is_some();
     let print_answer = settings.format.is_json();
     if args.explain && !print_answer {
-        let table = explanation(&reply.replicas).shown(false, settings.stderr);
+        let table = explain_table(&reply.replicas).render(false, settings.stderr);
         let _ = io::stderr().write_all(table.as_bytes());
     }
     if reply.siblings.is_empty() {
@@ -219,7 +220,7 @@ async fn one(
     }
     write_context(args.context_out.as_deref(), seen)?;
     if print_answer {
-        let answer = Answer {
+        let answer = GetOutput {
             schema: "kvctl.get/v1",
             key: key::show(key),
             key_b64: value::base64(key),
@@ -227,8 +228,8 @@ async fn one(
             context: context::to_text(seen),
             siblings: chosen.iter().map(sibling_json).collect(),
             coordinator: reply.coordinator,
-            quorum: Quorum::of_get(reply.quorum.unwrap_or_default()),
-            replicas: reply.replicas.iter().map(Replica::of).collect(),
+            quorum: Quorum::from_get(reply.quorum.unwrap_or_default()),
+            replicas: reply.replicas.iter().map(Replica::from_answer).collect(),
         };
         output::print_json(settings, &answer)?;
     }
@@ -258,14 +259,14 @@ fn choose<'a>(
         }
         None if siblings.len() == 1 || complete => Ok(siblings),
         None => {
-            let typed = key::typed(key);
+            let typed = key::shell_argument(key);
             let mut advice = format!(
                 "kvctl get {typed} --sibling 0\nkvctl get {typed} -o json\nkvctl put {typed} VALUE --resolve"
             );
             if siblings.iter().all(crate::counter::may_be_part) {
                 advice.insert_str(0, &format!("if this is a counter: kvctl incr {typed} --by 0\n"));
             }
-            Err(several(key, siblings, &advice).state("nothing was written to stdout"))
+            Err(siblings_error(key, siblings, &advice).state("nothing was written to stdout"))
         }
     }
 }
@@ -275,7 +276,7 @@ fn sibling_json(sibling: &Sibling) -> SiblingJson {
         value_b64: value::base64(&sibling.value),
         size: sibling.value.len(),
         sha256: value::sha256(&sibling.value),
-        dot: sibling.dot.map(Dot::of),
+        dot: sibling.dot.map(Dot::from_proto),
         written_at: rfc3339(sibling.written_at_ms),
         expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(rfc3339),
         is_counter: sibling.is_counter.then_some(true),
@@ -311,7 +312,7 @@ fn print_value(settings: &Settings, key: &[u8], bytes: &[u8]) -> Result<(), Fail
             proto::format::size(bytes.len() as u64),
             value::sha256(bytes)
         );
-        let typed = key::typed(key);
+        let typed = key::shell_argument(key);
         return Err(Failure::new(Exit::Refused, "BINARY_TO_TERMINAL", what)
             .advice(format!("kvctl get {typed} --out FILE\nkvctl get {typed} -o raw")));
     }
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_values_none_is_picked_unasked() {
+    fn sibling_is_never_chosen_implicitly() {
         assert_eq!(chosen(None, false), Err(Exit::Conflict));
         assert_eq!(chosen(None, true).unwrap().len(), 3);
         assert_eq!(chosen(Some(SiblingChoice::All), false).unwrap().len(), 3);

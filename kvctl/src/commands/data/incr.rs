@@ -3,7 +3,7 @@
 use super::put::request_id;
 use crate::args::Incr;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{context, key, output, value};
@@ -17,7 +17,7 @@ const TTL_LEVEL: u32 = 4;
 
 /// The JSON output of `incr`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Answer {
+pub(crate) struct IncrOutput {
     schema: &'static str,
     key: String,
     key_b64: String,
@@ -35,14 +35,14 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Incr,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key)?;
+    let key = key::parse_one(args.key)?;
     if args.ttl.is_some() {
         require_ttl_support(connection).await?;
     }
     let request_id = request_id()?;
-    let (doing, was_sent) = (format!("incr {}", key::show(&key)), AtomicBool::new(false));
+    let (action, was_sent) = (format!("incr {}", key::show(&key)), AtomicBool::new(false));
     let reply = connection
-        .call(&doing, Kind::Write, |budget| AddRequest {
+        .call(&action, RetryPolicy::Write, |budget| AddRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             by: args.by,
@@ -56,7 +56,7 @@ pub(crate) async fn run(
         output::write(format!("{}\n", reply.number).as_bytes())?;
         return Ok(Exit::Ok);
     }
-    let answer = Answer {
+    let answer = IncrOutput {
         schema: "kvctl.incr/v1",
         key: key::show(&key),
         key_b64: value::base64(&key),

@@ -1,6 +1,6 @@
 //! `ls`: lists keys with a preview of their values. Keys in a key group are listed in order.
 
-use super::scan::Wanted;
+use super::scan::ScanFilter;
 use crate::args::Ls;
 use crate::commands::data::scan;
 use crate::config::Settings;
@@ -8,7 +8,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::time::rfc3339;
 use crate::{context, key, value};
 use proto::v1::{ScanItem, Sibling};
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 /// A listed key in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Listed {
+pub(crate) struct ListedKey {
     key: String,
     key_b64: String,
     context: String,
@@ -37,7 +37,7 @@ struct Value {
 }
 
 impl Value {
-    fn of(sibling: &Sibling, keys_only: bool) -> Self {
+    fn from_sibling(sibling: &Sibling, keys_only: bool) -> Self {
         Self {
             value_b64: (!keys_only).then(|| value::base64(&sibling.value)),
             size: sibling.size.to_string(),
@@ -52,17 +52,17 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Ls,
 ) -> Result<Exit, Failure> {
-    let wanted = Wanted {
+    let filter = ScanFilter {
         prefix: key::prefix(args.prefix),
         from: key::prefix(args.from),
         to: key::prefix(args.to),
         reverse: args.reverse,
         keys_only: args.keys_only,
-        ..Wanted::default()
+        ..ScanFilter::default()
     };
-    let found = scan::first(settings, connection, wanted, args.limit).await?;
+    let found = scan::collect_keys(settings, connection, filter, args.limit).await?;
     print(settings, &found.items, args.keys_only)?;
-    found.conclude(settings, args.limit)
+    found.finish(settings, args.limit)
 }
 
 fn print(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Result<(), Failure> {
@@ -73,7 +73,7 @@ fn print(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Result<(),
         true => &["KEY", "SIZE", "WRITTEN"],
         false => &["KEY", "SIZE", "WRITTEN", "VALUE"],
     };
-    let mut table = Table::new(columns).sparing(&["WRITTEN", "SIZE"]);
+    let mut table = Table::new(columns).with_optional_columns(&["WRITTEN", "SIZE"]);
     for item in found {
         for sibling in &item.siblings {
             let mut row = vec![
@@ -87,15 +87,15 @@ fn print(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Result<(),
             table.row(row);
         }
     }
-    let listed = found.iter().map(|item| Listed {
+    let listed = found.iter().map(|item| ListedKey {
         key: key::show(&item.key),
         key_b64: value::base64(&item.key),
         context: context::to_text(&item.context),
-        values: item.siblings.iter().map(|it| Value::of(it, keys_only)).collect(),
+        values: item.siblings.iter().map(|it| Value::from_sibling(it, keys_only)).collect(),
     });
-    let answer = Answer {
+    let answer = CommandResult {
         names: found.iter().map(|item| key::show(&item.key)).collect(),
-        envelope: &Envelope::bare("kvctl.ls/v1", listed.collect::<Vec<_>>()),
+        envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>()),
         heading: String::new(),
         table,
     };

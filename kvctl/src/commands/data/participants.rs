@@ -22,7 +22,7 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     /// Converts the quorum of a get.
-    pub(crate) fn of_get(quorum: v1::Quorum) -> Self {
+    pub(crate) fn from_get(quorum: v1::Quorum) -> Self {
         Self {
             n: quorum.n,
             r: Some(quorum.needed),
@@ -35,16 +35,16 @@ impl Quorum {
     }
 
     /// Converts the quorum of a put or delete.
-    pub(crate) fn of_write(quorum: v1::Quorum) -> Self {
+    pub(crate) fn from_write(quorum: v1::Quorum) -> Self {
         let needed = quorum.needed;
-        Self { r: None, w: Some(needed), ..Self::of_get(quorum) }
+        Self { r: None, w: Some(needed), ..Self::from_get(quorum) }
     }
 }
 
 /// Builds the `--explain` table of each replica's response.
-pub(crate) fn explanation(answers: &[ReplicaAnswer]) -> Table {
+pub(crate) fn explain_table(answers: &[ReplicaAnswer]) -> Table {
     let mut table = Table::new(&["NODE", "ANSWER", "LATENCY", "REPAIRED", "CLOCK", "ERROR"]);
-    for replica in answers.iter().map(Replica::of) {
+    for replica in answers.iter().map(Replica::from_answer) {
         let tone = match replica.verdict {
             "match" | "acked" => Tone::Plain,
             "failed" => Tone::Alarm,
@@ -53,7 +53,7 @@ pub(crate) fn explanation(answers: &[ReplicaAnswer]) -> Table {
         let latency = replica.latency();
         table.row(vec![
             replica.node.into(),
-            Cell::toned(replica.verdict, tone),
+            Cell::with_tone(replica.verdict, tone),
             latency.into(),
             if replica.repaired { "yes" } else { "no" }.into(),
             replica.clock.into(),

@@ -1,10 +1,10 @@
 //! `put`: stores a value, replacing the versions that its causal context covers.
 
-use super::get::{Dot, fetch, several, write_context};
-use super::participants::{Quorum, explanation};
-use crate::args::{Causality, OneKey, Put, WriteQuorum};
+use super::get::{Dot, fetch, siblings_error, write_context};
+use super::participants::{Quorum, explain_table};
+use crate::args::{ContextOptions, KeyArg, Put, WriteQuorum};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::replica::Replica;
@@ -21,7 +21,7 @@ pub(crate) const TRIES_MAX: u32 = 100;
 
 /// The JSON output of a write.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Answer {
+pub(crate) struct WriteOutput {
     schema: &'static str,
     key: String,
     key_b64: String,
@@ -39,7 +39,7 @@ pub(crate) struct Answer {
 }
 
 /// The parameters of a put.
-pub(crate) struct Writing<'a> {
+pub(crate) struct PutParams<'a> {
     pub key: &'a Bytes,
     pub value: Bytes,
     pub context: Bytes,
@@ -54,7 +54,7 @@ pub(crate) struct Writing<'a> {
     pub retry: bool,
 }
 
-impl<'a> Writing<'a> {
+impl<'a> PutParams<'a> {
     /// Creates an unconditional put, with a new request ID, that replaces the values covered by
     /// `context`.
     pub(crate) fn new(
@@ -72,21 +72,21 @@ pub(crate) async fn run(
     connection: &Connection,
     mut args: Put,
 ) -> Result<Exit, Failure> {
-    let key = key::one(take_key(&mut args)?)?;
+    let key = key::parse_one(take_key(&mut args)?)?;
     let only_if = condition(args.if_absent, args.if_context.as_deref())?;
     let given = match &only_if {
         Some((_, context)) => Some(context.clone()),
         None => given_context(&args.causality)?,
     };
     let only_if = only_if.map_or(OnlyIf::Unspecified, |(only_if, _)| only_if);
-    let bytes = value::of_put(&mut args).await?;
+    let bytes = value::read_put_value(&mut args).await?;
     let mut tries = 0;
     let reply = loop {
         let context = match &given {
             Some(context) => context.clone(),
-            None => match current(settings, connection, &key).await {
-                Ok(Current { reply, .. }) => {
-                    replaceable(&key, &reply, args.causality.resolve, "put")?;
+            None => match read_current(settings, connection, &key).await {
+                Ok(CurrentValues { reply, .. }) => {
+                    check_replaceable(&key, &reply, args.causality.resolve, "put")?;
                     reply.context
                 }
                 // With all replicas down, fallbacks accept a write but cannot serve a read. Values
@@ -95,8 +95,8 @@ pub(crate) async fn run(
                 Err(failure) => return Err(failure),
             },
         };
-        let write = Writing::new(&key, (bytes.clone(), context), args.ttl)?;
-        let write = Writing { only_if, explain: args.explain, ..write };
+        let write = PutParams::new(&key, (bytes.clone(), context), args.ttl)?;
+        let write = PutParams { only_if, explain: args.explain, ..write };
         tries += 1;
         match send(settings, connection, write, &args.quorum).await {
             // In a linearizable keyspace another client wrote first, so retry against the new
@@ -116,18 +116,19 @@ pub(crate) async fn run(
 pub(crate) async fn send(
     settings: &Settings,
     connection: &Connection,
-    write: Writing<'_>,
+    write: PutParams<'_>,
     quorum: &WriteQuorum,
 ) -> Result<WriteReply, Failure> {
-    let (doing, was_sent) = (format!("put {}", key::show(write.key)), AtomicBool::new(write.retry));
+    let (action, was_sent) =
+        (format!("put {}", key::show(write.key)), AtomicBool::new(write.retry));
     connection
-        .call(&doing, Kind::Write, |budget| PutRequest {
+        .call(&action, RetryPolicy::Write, |budget| PutRequest {
             keyspace: settings.keyspace.clone(),
             key: write.key.clone(),
             value: write.value.clone(),
             context: write.context.clone(),
             w: quorum.w,
-            strict: strict(quorum),
+            strict: strict_override(quorum),
             timeout_ms: server_ms(budget),
             request_id: write.request_id.clone(),
             explain: write.explain,
@@ -142,7 +143,7 @@ pub(crate) async fn send(
 
 /// Returns the TTL for a value that replaces these siblings, so that it expires when the last of
 /// them would have.
-pub(crate) fn as_long_as(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
+pub(crate) fn remaining_ttl(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
     let ends = siblings.iter().map(|sibling| sibling.expires_at_ms);
     // 0 means no expiry.
     let last = ends.max_by_key(|at_ms| if *at_ms == 0 { u64::MAX } else { *at_ms })?;
@@ -150,7 +151,7 @@ pub(crate) fn as_long_as(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
 }
 
 /// A key's current values, and whether they came from a read quorum.
-pub(crate) struct Current {
+pub(crate) struct CurrentValues {
     pub reply: GetReply,
     pub by_quorum: bool,
 }
@@ -158,23 +159,23 @@ pub(crate) struct Current {
 /// Reads the values that a write will replace. Falls back to one replica if R cannot be met,
 /// because a write must not fail for lack of a read quorum. Values that it does not see remain as
 /// siblings.
-pub(crate) async fn current(
+pub(crate) async fn read_current(
     settings: &Settings,
     connection: &Connection,
     key: &Bytes,
-) -> Result<Current, Failure> {
+) -> Result<CurrentValues, Failure> {
     match fetch(settings, connection, key, None, false).await {
-        Ok(reply) => Ok(Current { reply, by_quorum: true }),
+        Ok(reply) => Ok(CurrentValues { reply, by_quorum: true }),
         Err(failure) if failure.code() == "QUORUM_UNMET" => {
             let reply = fetch(settings, connection, key, Some(1), false).await?;
-            Ok(Current { reply, by_quorum: false })
+            Ok(CurrentValues { reply, by_quorum: false })
         }
         Err(failure) => Err(failure),
     }
 }
 
 /// Fails if the key has siblings and `--resolve` was not given.
-pub(crate) fn replaceable(
+pub(crate) fn check_replaceable(
     key: &[u8],
     current: &GetReply,
     resolve: bool,
@@ -183,17 +184,17 @@ pub(crate) fn replaceable(
     if current.siblings.len() < 2 || resolve {
         return Ok(());
     }
-    let typed = key::typed(key);
+    let typed = key::shell_argument(key);
     let replace = match verb {
         "put" => format!("kvctl put {typed} VALUE --resolve"),
         _ => format!("kvctl delete {typed} --resolve"),
     };
     let advice = format!("kvctl get {typed} -o json\n{replace}");
-    Err(several(key, &current.siblings, &advice).state("nothing was sent"))
+    Err(siblings_error(key, &current.siblings, &advice).state("nothing was sent"))
 }
 
 /// Returns the context specified by the flags, or `None` if it must be read first.
-pub(crate) fn given_context(causality: &Causality) -> Result<Option<Bytes>, Failure> {
+pub(crate) fn given_context(causality: &ContextOptions) -> Result<Option<Bytes>, Failure> {
     match &causality.context {
         Some(flag) => context::from_flag(flag).map(Some),
         None if causality.blind => Ok(Some(Bytes::new())),
@@ -213,7 +214,7 @@ pub(crate) fn condition(
 }
 
 /// Returns the override from `--strict` or `--sloppy`, or `None` to use the keyspace's mode.
-pub(crate) fn strict(quorum: &WriteQuorum) -> Option<bool> {
+pub(crate) fn strict_override(quorum: &WriteQuorum) -> Option<bool> {
     match (quorum.strict, quorum.sloppy) {
         (true, _) => Some(true),
         (_, true) => Some(false),
@@ -238,23 +239,23 @@ pub(crate) fn report(
     reply: WriteReply,
 ) -> Result<(), Failure> {
     if settings.format.is_json() {
-        let answer = Answer {
+        let answer = WriteOutput {
             schema,
             key: key::show(key),
             key_b64: value::base64(key),
             keyspace: settings.keyspace.clone(),
             coordinator: reply.coordinator,
             context: context::to_text(&reply.context),
-            dot: reply.dot.map(Dot::of),
+            dot: reply.dot.map(Dot::from_proto),
             siblings: reply.siblings,
             revision: Some(reply.revision).filter(|it| *it > 0).map(|it| it.to_string()),
-            quorum: Quorum::of_write(reply.quorum.unwrap_or_default()),
-            replicas: reply.replicas.iter().map(Replica::of).collect(),
+            quorum: Quorum::from_write(reply.quorum.unwrap_or_default()),
+            replicas: reply.replicas.iter().map(Replica::from_answer).collect(),
         };
         return output::print_json(settings, &answer);
     }
     if !reply.replicas.is_empty() {
-        let table = explanation(&reply.replicas).shown(false, settings.stderr);
+        let table = explain_table(&reply.replicas).render(false, settings.stderr);
         let _ = io::stderr().write_all(table.as_bytes());
     }
     if reply.siblings > 1 {
@@ -267,7 +268,7 @@ pub(crate) fn report(
 
 /// Extracts the key argument. With `--key-b64` or `--key-hex`, the first positional argument is the
 /// value.
-fn take_key(args: &mut Put) -> Result<OneKey, Failure> {
+fn take_key(args: &mut Put) -> Result<KeyArg, Failure> {
     let encoded = args.key_b64.is_some() || args.key_hex.is_some();
     if encoded && args.value.is_some() {
         return Err(Failure::usage("the key was specified more than once"));
@@ -275,7 +276,7 @@ fn take_key(args: &mut Put) -> Result<OneKey, Failure> {
     if encoded {
         args.value = args.key.take();
     }
-    Ok(OneKey { key: args.key.take(), key_b64: args.key_b64.take(), key_hex: args.key_hex.take() })
+    Ok(KeyArg { key: args.key.take(), key_b64: args.key_b64.take(), key_hex: args.key_hex.take() })
 }
 
 #[cfg(test)]
@@ -283,10 +284,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_replaces_a_value_lasts_as_long_as_it_would_have() {
+    fn replacement_keeps_the_latest_expiry() {
         let of = |ends: &[u64]| {
             let sibling = |at: &u64| Sibling { expires_at_ms: *at, ..Default::default() };
-            as_long_as(&ends.iter().map(sibling).collect::<Vec<_>>(), 1_000)
+            remaining_ttl(&ends.iter().map(sibling).collect::<Vec<_>>(), 1_000)
         };
         assert_eq!(of(&[]), None, "the keyspace default must apply");
         assert_eq!(of(&[5_000, 3_000]), Some(4_000));

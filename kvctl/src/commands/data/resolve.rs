@@ -1,7 +1,7 @@
 //! `resolve`: replaces siblings with one value, either chosen or merged by an external command.
 
-use super::get::{fetch, not_found, several};
-use super::put::{Writing, as_long_as, report, send};
+use super::get::{fetch, not_found, siblings_error};
+use super::put::{PutParams, remaining_ttl, report, send};
 use crate::args::{Pick, Resolve};
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -20,14 +20,14 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 /// Maximum number of merge attempts when other clients write the key concurrently.
-const ROUNDS: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     args: Resolve,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key.clone())?;
+    let key = key::parse_one(args.key.clone())?;
     for round in 1.. {
         let found = fetch(settings, connection, &key, None, false).await?;
         match found.siblings.as_slice() {
@@ -36,7 +36,10 @@ pub(crate) async fn run(
             [only] if args.dry_run => return output::write(&only.value).map(|()| Exit::Ok),
             [_] => {
                 if round == 1 {
-                    note(settings, &format!("{} has only one value; nothing was written", key::show(&key)));
+                    note(
+                        settings,
+                        &format!("{} has only one value; nothing was written", key::show(&key)),
+                    );
                 }
                 return Ok(Exit::Ok);
             }
@@ -47,21 +50,23 @@ pub(crate) async fn run(
             && !args.plain_integers
             && found.siblings.iter().any(counter::may_be_part);
         match counter::sum_of_parts(parts).filter(|_| may_lose_parts) {
-            Some(sum) if round == 1 => return Err(may_be_counter(&key, &found.siblings, sum)),
+            Some(sum) if round == 1 => {
+                return Err(possible_counter_error(&key, &found.siblings, sum));
+            }
             Some(_) => break,
             None => {}
         }
         let value = match (&args.pick, &args.exec) {
-            (Some(pick), _) => picked(&key, &found.siblings, pick)?,
-            (None, Some(command)) => merged(&key, &found.siblings, command).await?,
+            (Some(pick), _) => pick_value(&key, &found.siblings, pick)?,
+            (None, Some(command)) => run_merge_command(&key, &found.siblings, command).await?,
             (None, None) => return Err(Failure::usage("either --pick or --exec is required")),
         };
         if args.dry_run {
             return output::write(&value).map(|()| Exit::Ok);
         }
         check_size(value.len())?;
-        let ttl_ms = as_long_as(&found.siblings, now_ms());
-        let write = Writing::new(&key, (value, found.context), ttl_ms)?;
+        let ttl_ms = remaining_ttl(&found.siblings, now_ms());
+        let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
         let reply = send(settings, connection, write, &args.quorum).await?;
         if reply.siblings <= 1 {
             report(settings, "kvctl.resolve/v1", &key, reply)?;
@@ -69,29 +74,29 @@ pub(crate) async fn run(
         }
         // An index or hash refers to the siblings that the user saw, so it cannot be reused after
         // they change.
-        if round == ROUNDS || matches!(args.pick, Some(Pick::Number(_) | Pick::Sha256(_))) {
+        if round == ATTEMPTS_MAX || matches!(args.pick, Some(Pick::Number(_) | Pick::Sha256(_))) {
             break;
         }
     }
     let now = fetch(settings, connection, &key, None, false).await?;
-    let advice = format!("kvctl get {} -o json", key::typed(&key));
-    Err(several(&key, &now.siblings, &advice)
+    let advice = format!("kvctl get {} -o json", key::shell_argument(&key));
+    Err(siblings_error(&key, &now.siblings, &advice)
         .state("another client wrote a value concurrently; both values were kept"))
 }
 
-fn may_be_counter(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
+fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
     let advice = format!(
         "to keep the sum: kvctl incr {} --by 0\n\
          to keep one value: repeat the command with --plain-integers",
-        key::typed(key)
+        key::shell_argument(key)
     );
-    several(key, siblings, &advice)
+    siblings_error(key, siblings, &advice)
         .why(format!("the key's integers may be the parts of a counter whose sum is {sum}"))
         .state("nothing was written")
 }
 
 /// Returns the value selected by `--pick`.
-fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failure> {
+fn pick_value(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failure> {
     let found: Vec<&Sibling> = match pick {
         Pick::Number(at) => siblings.get(*at).into_iter().collect(),
         Pick::Newest => {
@@ -107,7 +112,7 @@ fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failur
             Ok(first.value.clone())
         }
         [] => {
-            let typed = key::typed(key);
+            let typed = key::shell_argument(key);
             let advice = format!("kvctl resolve {typed} --pick 0\nkvctl get {typed} -o json");
             Err(Failure::new(
                 Exit::NotFound,
@@ -123,7 +128,11 @@ fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failur
 }
 
 /// Runs the merge command on the siblings and returns its output.
-async fn merged(key: &[u8], siblings: &[Sibling], command: &OsStr) -> Result<Bytes, Failure> {
+async fn run_merge_command(
+    key: &[u8],
+    siblings: &[Sibling],
+    command: &OsStr,
+) -> Result<Bytes, Failure> {
     let failed = |why: String| {
         Failure::new(Exit::Refused, "MERGE_FAILED", format!("failed to merge {}", key::show(key)))
             .why(why)
@@ -153,7 +162,7 @@ async fn merged(key: &[u8], siblings: &[Sibling], command: &OsStr) -> Result<Byt
         return Err(failed(format!("the command failed with {ended}")));
     }
     if value.is_empty() {
-        let advice = format!("kvctl put {} '' --resolve", key::typed(key));
+        let advice = format!("kvctl put {} '' --resolve", key::shell_argument(key));
         return Err(failed("the command produced no output".to_owned()).advice(advice));
     }
     Ok(value.into())
@@ -170,10 +179,10 @@ fn write_all(folder: &Path, siblings: &[Sibling]) -> Result<(Vec<PathBuf>, PathB
     let files = siblings.iter().enumerate();
     let files = files.map(|(at, sibling)| write(at.to_string(), &sibling.value));
     let files = files.collect::<Result<Vec<PathBuf>, Failure>>()?;
-    Ok((files, write("all".to_owned(), &joined(siblings))?))
+    Ok((files, write("all".to_owned(), &join_values(siblings))?))
 }
 
-fn joined(siblings: &[Sibling]) -> Vec<u8> {
+fn join_values(siblings: &[Sibling]) -> Vec<u8> {
     let mut all = Vec::new();
     for sibling in siblings {
         if !all.is_empty() && !all.ends_with(b"\n") {
@@ -198,19 +207,23 @@ mod tests {
     }
 
     #[test]
-    fn values_begin_on_lines_of_their_own() {
-        assert_eq!(joined(&siblings(&["1", "2\n", "", "3"])), b"1\n2\n3");
-        assert_eq!(joined(&siblings(&["", "1"])), b"1");
+    fn joined_values_each_start_on_a_new_line() {
+        assert_eq!(join_values(&siblings(&["1", "2\n", "", "3"])), b"1\n2\n3");
+        assert_eq!(join_values(&siblings(&["", "1"])), b"1");
     }
 
     #[test]
-    fn one_value_is_picked_or_none() {
+    fn pick_selects_exactly_one_value_or_fails() {
         let siblings = siblings(&["a", "b", "a"]);
-        let picked = |pick| picked(b"k", &siblings, &pick).map_err(|failure| failure.exit);
+        let picked = |pick| pick_value(b"k", &siblings, &pick).map_err(|failure| failure.exit);
         assert_eq!(picked(Pick::Number(1)).unwrap(), "b");
         assert_eq!(picked(Pick::Newest).unwrap(), "b");
         assert_eq!(picked(Pick::Number(3)), Err(Exit::NotFound));
-        assert_eq!(picked(Pick::Sha256(sha256(b"a")[..6].into())).unwrap(), "a", "identical values are not ambiguous");
+        assert_eq!(
+            picked(Pick::Sha256(sha256(b"a")[..6].into())).unwrap(),
+            "a",
+            "identical values are not ambiguous"
+        );
         assert_eq!(picked(Pick::Sha256("ffff".into())), Err(Exit::NotFound));
         assert_eq!(picked(Pick::Sha256(String::new())), Err(Exit::Usage));
     }

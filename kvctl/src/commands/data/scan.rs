@@ -1,7 +1,7 @@
 //! Scans a keyspace page by page, in storage order.
 
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
@@ -17,7 +17,7 @@ const PAGE: usize = 1024;
 
 /// The key filter and page size of a scan.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct ScanFilter {
     pub prefix: Bytes,
     pub partition: Option<u32>,
     pub limit: u32,
@@ -33,25 +33,25 @@ pub(crate) struct Wanted {
 }
 
 /// Fetches the page that starts after `cursor`.
-pub(crate) async fn page(
+pub(crate) async fn fetch_page(
     settings: &Settings,
     connection: &Connection,
-    wanted: &Wanted,
+    filter: &ScanFilter,
     cursor: &Bytes,
 ) -> Result<ScanReply, Failure> {
     let page = connection
-        .call("scan", Kind::Read, |budget| ScanRequest {
+        .call("scan", RetryPolicy::Read, |budget| ScanRequest {
             keyspace: settings.keyspace.clone(),
             cursor: cursor.clone(),
-            limit: wanted.limit,
-            prefix: wanted.prefix.clone(),
-            partition: wanted.partition,
+            limit: filter.limit,
+            prefix: filter.prefix.clone(),
+            partition: filter.partition,
             timeout_ms: server_ms(budget),
-            require_complete: wanted.require_complete,
-            without_values: wanted.keys_only,
-            from: wanted.from.clone(),
-            to: wanted.to.clone(),
-            reverse: wanted.reverse,
+            require_complete: filter.require_complete,
+            without_values: filter.keys_only,
+            from: filter.from.clone(),
+            to: filter.to.clone(),
+            reverse: filter.reverse,
         })
         .await?;
     match !page.next.is_empty() && page.next == cursor {
@@ -61,33 +61,33 @@ pub(crate) async fn page(
 }
 
 /// The first keys that have a value, collected across pages.
-pub(crate) struct Found {
+pub(crate) struct ScanResult {
     pub items: Vec<ScanItem>,
     /// Whether more keys exist beyond the limit.
-    is_cut: bool,
-    is_whole: bool,
+    is_truncated: bool,
+    is_complete: bool,
     missing: BTreeSet<String>,
 }
 
 /// Returns up to `limit` keys that have a value.
-pub(crate) async fn first(
+pub(crate) async fn collect_keys(
     settings: &Settings,
     connection: &Connection,
-    mut wanted: Wanted,
+    mut filter: ScanFilter,
     limit: u32,
-) -> Result<Found, Failure> {
+) -> Result<ScanResult, Failure> {
     let (limit, mut cursor) = (limit as usize, Bytes::new());
     let (items, missing) = (Vec::new(), BTreeSet::new());
-    let mut found = Found { items, is_cut: false, is_whole: true, missing };
+    let mut found = ScanResult { items, is_truncated: false, is_complete: true, missing };
     loop {
         // Request one extra key to detect whether there are more.
-        wanted.limit = (limit + 1 - found.items.len()).min(PAGE) as u32;
-        let page = page(settings, connection, &wanted, &cursor).await?;
+        filter.limit = (limit + 1 - found.items.len()).min(PAGE) as u32;
+        let page = fetch_page(settings, connection, &filter, &cursor).await?;
         found.items.extend(page.items.into_iter().filter(|item| !item.siblings.is_empty()));
-        found.is_whole &= page.complete;
+        found.is_complete &= page.complete;
         found.missing.extend(page.missing);
-        found.is_cut = found.items.len() > limit;
-        if found.is_cut || page.next.is_empty() {
+        found.is_truncated = found.items.len() > limit;
+        if found.is_truncated || page.next.is_empty() {
             found.items.truncate(limit);
             return Ok(found);
         }
@@ -95,43 +95,46 @@ pub(crate) async fn first(
     }
 }
 
-impl Found {
+impl ScanResult {
     /// Reports whether the printed list was truncated or is incomplete.
-    pub(crate) fn conclude(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
-        if self.is_cut {
-            note(settings, &format!("output truncated to {limit} entries; use --limit to show more"));
+    pub(crate) fn finish(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
+        if self.is_truncated {
+            note(
+                settings,
+                &format!("output truncated to {limit} entries; use --limit to show more"),
+            );
         }
-        if self.is_whole { Ok(Exit::Ok) } else { Err(incomplete("list", self.missing)) }
+        if self.is_complete { Ok(Exit::Ok) } else { Err(incomplete_error("list", self.missing)) }
     }
 }
 
 /// A scanner for complete exports, which reads every page from R replicas. If a quorum is
 /// unavailable, it waits. After one wait has timed out, it accepts pages from the available
 /// replicas.
-pub(crate) struct Whole<'a> {
+pub(crate) struct FullScan<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
     /// Replicas that were unavailable for some page, or `None` if every page was complete.
     missing: Mutex<Option<BTreeSet<String>>>,
 }
 
-impl<'a> Whole<'a> {
+impl<'a> FullScan<'a> {
     pub(crate) fn new(connection: &'a Connection) -> Self {
         Self { connection, waits: AtomicBool::new(true), missing: Mutex::default() }
     }
 
     /// Fetches the page that starts after `cursor`.
-    pub(crate) async fn page(
+    pub(crate) async fn fetch_page(
         &self,
         settings: &Settings,
-        wanted: &Wanted,
+        filter: &ScanFilter,
         cursor: &Bytes,
     ) -> Result<ScanReply, Failure> {
         let mut poller = Poller::new(Some(settings.timeout));
         loop {
             let waits = self.waits.load(Ordering::Relaxed);
-            let wanted = Wanted { require_complete: waits, ..wanted.clone() };
-            match page(settings, self.connection, &wanted, cursor).await {
+            let filter = ScanFilter { require_complete: waits, ..filter.clone() };
+            match fetch_page(settings, self.connection, &filter, cursor).await {
                 Err(failure) if waits && failure.code() == "QUORUM_UNMET" => {
                     if !poller.pause().await {
                         self.waits.store(false, Ordering::Relaxed);
@@ -139,7 +142,7 @@ impl<'a> Whole<'a> {
                 }
                 Ok(page) => {
                     if !page.complete {
-                        self.lacks(page.missing.iter().cloned());
+                        self.record_missing(page.missing.iter().cloned());
                     }
                     return Ok(page);
                 }
@@ -149,7 +152,7 @@ impl<'a> Whole<'a> {
     }
 
     /// Records that some data could not be read because these nodes were unavailable.
-    pub(crate) fn lacks(&self, nodes: impl IntoIterator<Item = String>) {
+    pub(crate) fn record_missing(&self, nodes: impl IntoIterator<Item = String>) {
         if let Ok(mut missing) = self.missing.lock() {
             missing.get_or_insert_default().extend(nodes);
         }
@@ -162,14 +165,14 @@ impl<'a> Whole<'a> {
     }
 
     /// Returns an error if the scan was incomplete. `what` names the result, such as "dump".
-    pub(crate) fn incomplete(&self, what: &str) -> Option<Failure> {
-        self.missing().map(|missing| incomplete(what, missing))
+    pub(crate) fn incomplete_error(&self, what: &str) -> Option<Failure> {
+        self.missing().map(|missing| incomplete_error(what, missing))
     }
 }
 
 /// Returns the error for a result, named by `what`, that may be incomplete because these nodes were
 /// unavailable.
-pub(crate) fn incomplete(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
+pub(crate) fn incomplete_error(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
     let why = "fewer than R replicas responded for part of the keyspace";
     Failure::new(Exit::Partial, "INCOMPLETE", format!("the {what} may be missing keys or values"))

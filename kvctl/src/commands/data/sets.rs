@@ -3,7 +3,7 @@
 mod change;
 mod set;
 
-use super::scan::Wanted;
+use super::scan::ScanFilter;
 use crate::args::format::Format;
 use crate::args::{Sadd, Smembers, Srem};
 use crate::commands::data::scan;
@@ -12,14 +12,14 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{self, Answer, Envelope};
+use crate::output::{self, CommandResult, Envelope};
 use crate::{key, value};
-use change::{Change, What};
+use change::{SetAction, SetChange};
 use schemars::JsonSchema;
 use serde::Serialize;
 use set::Set;
 
-pub(crate) use change::Changed;
+pub(crate) use change::SetChangeOutput;
 
 /// A set member in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -29,7 +29,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    fn of(member: &[u8]) -> Self {
+    fn from_bytes(member: &[u8]) -> Self {
         Self { member: key::show(member), member_b64: value::base64(member) }
     }
 }
@@ -46,8 +46,8 @@ pub(crate) async fn add(
             .why("an empty argument often comes from an unset shell variable")
             .state("nothing was sent"));
     }
-    let what = What::Add { ttl_ms: args.ttl };
-    Change { settings, connection, set, what, quorum: args.quorum }.make(keys).await
+    let what = SetAction::Add { ttl_ms: args.ttl };
+    SetChange { settings, connection, set, action: what, quorum: args.quorum }.apply(keys).await
 }
 
 pub(crate) async fn remove(
@@ -57,7 +57,9 @@ pub(crate) async fn remove(
 ) -> Result<Exit, Failure> {
     let set = Set::find(settings, connection, &args.members.set).await?;
     let keys = set.keys(args.members).await?;
-    Change { settings, connection, set, what: What::Remove, quorum: args.quorum }.make(keys).await
+    SetChange { settings, connection, set, action: SetAction::Remove, quorum: args.quorum }
+        .apply(keys)
+        .await
 }
 
 pub(crate) async fn list(
@@ -66,24 +68,25 @@ pub(crate) async fn list(
     args: Smembers,
 ) -> Result<Exit, Failure> {
     let set = Set::find(settings, connection, &args.set).await?;
-    let wanted = Wanted { prefix: set.prefix().clone(), keys_only: true, ..Wanted::default() };
+    let filter =
+        ScanFilter { prefix: set.prefix().clone(), keys_only: true, ..ScanFilter::default() };
     let limit = args.limit.unwrap_or(u32::MAX);
-    let found = scan::first(settings, connection, wanted, limit).await?;
+    let found = scan::collect_keys(settings, connection, filter, limit).await?;
     let members: Vec<&[u8]> = found.items.iter().map(|item| set.member(&item.key)).collect();
     if settings.format == Format::Raw {
         let lines: Vec<u8> = members.iter().flat_map(|it| [it, &b"\n"[..]].concat()).collect();
         output::write(&lines)?;
-        return found.conclude(settings, limit);
+        return found.finish(settings, limit);
     }
-    let listed: Vec<Member> = members.iter().map(|member| Member::of(member)).collect();
-    let answer = Answer {
+    let listed: Vec<Member> = members.iter().map(|member| Member::from_bytes(member)).collect();
+    let answer = CommandResult {
         names: members.iter().map(|member| key::show(member)).collect(),
-        envelope: &Envelope::bare("kvctl.smembers/v1", listed),
+        envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed),
         heading: String::new(),
         table: Table::new(&[]),
     };
     // Print no header, because a reader of the lines would mistake it for a member.
     let format = if settings.format.is_json() { settings.format } else { Format::Name };
     answer.print(&Settings { format, ..settings.clone() })?;
-    found.conclude(settings, limit)
+    found.finish(settings, limit)
 }

@@ -1,13 +1,13 @@
 //! `siblings list`: lists the keys that have concurrent values.
 
-use super::scan::Wanted;
+use super::scan::ScanFilter;
 use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope, note};
+use crate::output::{CommandResult, Envelope, note};
 use crate::time::rfc3339;
 use crate::{key, value};
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub(crate) struct Conflict {
 }
 
 impl Conflict {
-    fn of(item: &ScanItem) -> Option<Self> {
+    fn from_item(item: &ScanItem) -> Option<Self> {
         let bytes: usize = item.siblings.iter().map(|sibling| sibling.value.len()).sum();
         let newest = item.siblings.iter().map(|sibling| sibling.written_at_ms).max();
         (item.siblings.len() > 1).then(|| Self {
@@ -50,13 +50,13 @@ pub(crate) async fn list(
     prefix: Option<OsString>,
     limit: u32,
 ) -> Result<Exit, Failure> {
-    let wanted = Wanted { prefix: key::prefix(prefix), limit: PAGE, ..Wanted::default() };
+    let filter = ScanFilter { prefix: key::prefix(prefix), limit: PAGE, ..ScanFilter::default() };
     let (mut found, mut missing) = (Vec::new(), BTreeSet::new());
-    let (mut cursor, mut is_whole) = (Bytes::new(), true);
-    let is_cut = loop {
-        let page = scan::page(settings, connection, &wanted, &cursor).await?;
-        found.extend(page.items.iter().filter_map(Conflict::of));
-        is_whole &= page.complete;
+    let (mut cursor, mut is_complete) = (Bytes::new(), true);
+    let is_truncated = loop {
+        let page = scan::fetch_page(settings, connection, &filter, &cursor).await?;
+        found.extend(page.items.iter().filter_map(Conflict::from_item));
+        is_complete &= page.complete;
         missing.extend(page.missing);
         if found.len() > limit as usize {
             found.truncate(limit as usize);
@@ -67,7 +67,8 @@ pub(crate) async fn list(
         }
         cursor = page.next;
     };
-    let mut table = Table::new(&["KEY", "VALUES", "SIZE", "NEWEST"]).sparing(&["SIZE", "NEWEST"]);
+    let mut table =
+        Table::new(&["KEY", "VALUES", "SIZE", "NEWEST"]).with_optional_columns(&["SIZE", "NEWEST"]);
     for conflict in &found {
         let bytes = conflict.bytes.parse().unwrap_or(0);
         table.row(vec![
@@ -77,15 +78,15 @@ pub(crate) async fn list(
             conflict.newest_at.as_str().into(),
         ]);
     }
-    let answer = Answer {
+    let answer = CommandResult {
         names: found.iter().map(|conflict| conflict.key.clone()).collect(),
-        envelope: &Envelope::bare("kvctl.siblings.list/v1", found),
+        envelope: &Envelope::without_cluster("kvctl.siblings.list/v1", found),
         heading: String::new(),
         table,
     };
     answer.print(settings)?;
-    if is_cut {
+    if is_truncated {
         note(settings, &format!("output truncated to {limit} entries; use --limit to show more"));
     }
-    if is_whole { Ok(Exit::Ok) } else { Err(scan::incomplete("list", missing)) }
+    if is_complete { Ok(Exit::Ok) } else { Err(scan::incomplete_error("list", missing)) }
 }

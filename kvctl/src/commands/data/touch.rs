@@ -3,7 +3,7 @@
 use super::put::report;
 use crate::args::Touch;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -14,11 +14,11 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Touch,
 ) -> Result<Exit, Failure> {
-    let key = key::one(args.key)?;
-    let doing = format!("touch {}", key::show(&key));
+    let key = key::parse_one(args.key)?;
+    let action = format!("touch {}", key::show(&key));
     let reply = connection
         // Retried like a read, because a repeated touch only extends the expiry slightly.
-        .call(&doing, Kind::Read, |budget| TouchRequest {
+        .call(&action, RetryPolicy::Read, |budget| TouchRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             ttl_ms: args.ttl,

@@ -1,12 +1,12 @@
 //! `certs list|reload`: the nodes' TLS certificates.
 
-use super::jobs::{at, error};
+use super::jobs::{non_empty, optional_time};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::time::now_ms;
 use proto::natural;
 use proto::tls::span;
@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// Certificates that expire within this many seconds are highlighted.
-const SOON_SECONDS: i64 = 14 * 86_400;
+const EXPIRY_WARNING_SECONDS: i64 = 14 * 86_400;
 
 /// One node's certificate in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -37,7 +37,7 @@ pub(crate) async fn list(
     connection: &Connection,
     node: Option<String>,
 ) -> Result<Exit, Failure> {
-    let reply = ask(connection, false, node).await?;
+    let reply = send_request(connection, false, node).await?;
     print(settings, "kvctl.certs.list/v1", &reply)?;
     Ok(Exit::Ok)
 }
@@ -47,7 +47,7 @@ pub(crate) async fn reload(
     connection: &Connection,
     node: Option<String>,
 ) -> Result<Exit, Failure> {
-    let reply = ask(connection, true, node).await?;
+    let reply = send_request(connection, true, node).await?;
     print(settings, "kvctl.certs.reload/v1", &reply)?;
     let failed = reply.nodes.iter().filter(|view| !view.error.is_empty()).count();
     Ok(match failed {
@@ -57,16 +57,16 @@ pub(crate) async fn reload(
     })
 }
 
-async fn ask(
+async fn send_request(
     connection: &Connection,
     reload: bool,
     node: Option<String>,
 ) -> Result<CertsReply, Failure> {
-    let doing =
-        if reload { "reloading certificates" } else { "fetching certificates" };
+    let action = if reload { "reloading certificates" } else { "fetching certificates" };
     let node = node.unwrap_or_default();
-    let mut reply =
-        connection.call(doing, Kind::Read, |_| CertsRequest { reload, node: node.clone() }).await?;
+    let mut reply = connection
+        .call(action, RetryPolicy::Read, |_| CertsRequest { reload, node: node.clone() })
+        .await?;
     natural::sort_by_name(&mut reply.nodes, |view| &view.node);
     Ok(reply)
 }
@@ -74,9 +74,9 @@ async fn ask(
 fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Result<(), Failure> {
     let table = table(&reply.nodes, (now_ms() / 1000) as i64);
     let data: Vec<CertJson> = reply.nodes.iter().map(json).collect();
-    let answer = Answer {
+    let answer = CommandResult {
         names: reply.nodes.iter().map(|view| view.node.clone()).collect(),
-        envelope: &Envelope::bare(schema, data),
+        envelope: &Envelope::without_cluster(schema, data),
         heading: String::new(),
         table,
     };
@@ -84,9 +84,10 @@ fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Resul
 }
 
 fn table(nodes: &[CertsView], now: i64) -> Table {
-    let mut table = Table::new(&["NODE", "CERTIFICATE", "EXPIRES IN", "SIGNED BY", "ACCESS", "ERROR"])
-        .with_tsv_name("EXPIRES IN", "ends_in")
-        .sparing(&["ACCESS", "SIGNED BY", "CERTIFICATE"]);
+    let mut table =
+        Table::new(&["NODE", "CERTIFICATE", "EXPIRES IN", "SIGNED BY", "ACCESS", "ERROR"])
+            .with_tsv_name("EXPIRES IN", "ends_in")
+            .with_optional_columns(&["ACCESS", "SIGNED BY", "CERTIFICATE"]);
     for view in nodes {
         let subject = match view.tls {
             true => Cell::from(view.subject.as_str()),
@@ -99,8 +100,10 @@ fn table(nodes: &[CertsView], now: i64) -> Table {
         let issuer = if view.tls { &view.issuer } else { "-" };
         let ends = match (view.tls, view.not_after - now) {
             (false, _) => Cell::from("-"),
-            (true, ..0) => Cell::toned("expired", Tone::Alarm).with_tsv_text("it has ended"),
-            (true, left @ ..SOON_SECONDS) => Cell::toned(span(left as u64), Tone::Alarm),
+            (true, ..0) => Cell::with_tone("expired", Tone::Alarm).with_tsv_text("it has ended"),
+            (true, left @ ..EXPIRY_WARNING_SECONDS) => {
+                Cell::with_tone(span(left as u64), Tone::Alarm)
+            }
             (true, left) => span(left as u64).into(),
         };
         table.row(vec![
@@ -109,25 +112,25 @@ fn table(nodes: &[CertsView], now: i64) -> Table {
             ends,
             issuer.into(),
             access,
-            Cell::toned(view.error.clone(), Tone::Alarm),
+            Cell::with_tone(view.error.clone(), Tone::Alarm),
         ]);
     }
     table
 }
 
 fn json(view: &CertsView) -> CertJson {
-    let at_second = |seconds: i64| at(seconds.max(0) as u64 * 1000);
+    let at_second = |seconds: i64| optional_time(seconds.max(0) as u64 * 1000);
     CertJson {
         node: view.node.clone(),
         tls: view.tls,
-        subject: error(&view.subject),
+        subject: non_empty(&view.subject),
         names: view.names.clone(),
-        issuer: error(&view.issuer),
+        issuer: non_empty(&view.issuer),
         not_before: at_second(view.not_before),
         not_after: at_second(view.not_after),
-        read_at: at(view.read_at_ms),
+        read_at: optional_time(view.read_at_ms),
         access: view.access,
-        error: error(&view.error),
+        error: non_empty(&view.error),
     }
 }
 

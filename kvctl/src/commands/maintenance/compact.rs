@@ -1,6 +1,6 @@
 //! `compact start|status`: rewrites data files to reclaim free space.
 
-use super::jobs::{Job, Wanted, at, error};
+use super::jobs::{Job, JobAction, non_empty, optional_time};
 use crate::output::table::{Cell, Table, Tone};
 use proto::format::size;
 use proto::v1::{CompactReply, CompactRequest, CompactView};
@@ -26,15 +26,15 @@ impl Job for CompactView {
     type Json = CompactJson;
     type Request = CompactRequest;
 
-    fn names(wanted: Wanted) -> (&'static str, &'static str) {
-        match wanted {
-            Wanted::Start => ("kvctl.compact.start/v1", "starting compactions"),
-            Wanted::Status => ("kvctl.compact.status/v1", "fetching compaction status"),
+    fn names(action: JobAction) -> (&'static str, &'static str) {
+        match action {
+            JobAction::Start => ("kvctl.compact.start/v1", "starting compactions"),
+            JobAction::Status => ("kvctl.compact.status/v1", "fetching compaction status"),
         }
     }
 
-    fn request(wanted: Wanted, node: String) -> Self::Request {
-        CompactRequest { start: wanted == Wanted::Start, node }
+    fn request(action: JobAction, node: String) -> Self::Request {
+        CompactRequest { start: action == JobAction::Start, node }
     }
 
     fn nodes(reply: CompactReply) -> Vec<Self> {
@@ -50,7 +50,7 @@ impl Job for CompactView {
         self.started_at_ms > 0
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         state(self) != "failed"
     }
 
@@ -58,14 +58,14 @@ impl Job for CompactView {
         CompactJson {
             node: self.node.clone(),
             state: state(self),
-            started_at: at(self.started_at_ms),
-            ended_at: at(self.ended_at_ms),
+            started_at: optional_time(self.started_at_ms),
+            ended_at: optional_time(self.ended_at_ms),
             progress_ratio: self.progress_ratio,
             files_done: self.files_done,
             files: self.files,
             bytes_before: self.bytes_before.to_string(),
             bytes_after: self.bytes_after.to_string(),
-            error: error(&self.error),
+            error: non_empty(&self.error),
         }
     }
 
@@ -73,7 +73,7 @@ impl Job for CompactView {
         let mut table = Table::new(&[
             "NODE", "STATE", "PROGRESS", "FILES", "BEFORE", "AFTER", "ENDED", "ERROR",
         ])
-        .sparing(&["FILES", "ENDED"]);
+        .with_optional_columns(&["FILES", "ENDED"]);
         for view in nodes {
             table.row(vec![
                 view.node.as_str().into(),
@@ -82,8 +82,8 @@ impl Job for CompactView {
                 format!("{}/{}", view.files_done, view.files).into(),
                 size(view.bytes_before).into(),
                 size(view.bytes_after).into(),
-                at(view.ended_at_ms).unwrap_or_else(|| "-".into()).into(),
-                Cell::toned(view.error.clone(), Tone::Alarm),
+                optional_time(view.ended_at_ms).unwrap_or_else(|| "-".into()).into(),
+                Cell::with_tone(view.error.clone(), Tone::Alarm),
             ]);
         }
         table

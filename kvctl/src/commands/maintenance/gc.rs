@@ -1,6 +1,6 @@
 //! `gc run|status`: tombstone collection.
 
-use super::jobs::{Job, Wanted, age, at, error};
+use super::jobs::{Job, JobAction, age, non_empty, optional_time};
 use crate::output::table::{Cell, Table, Tone};
 use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
@@ -24,15 +24,15 @@ impl Job for GcView {
     type Json = GcJson;
     type Request = GcRequest;
 
-    fn names(wanted: Wanted) -> (&'static str, &'static str) {
-        match wanted {
-            Wanted::Start => ("kvctl.gc.run/v1", "starting garbage collection"),
-            Wanted::Status => ("kvctl.gc.status/v1", "fetching tombstone collection status"),
+    fn names(action: JobAction) -> (&'static str, &'static str) {
+        match action {
+            JobAction::Start => ("kvctl.gc.run/v1", "starting garbage collection"),
+            JobAction::Status => ("kvctl.gc.status/v1", "fetching tombstone collection status"),
         }
     }
 
-    fn request(wanted: Wanted, node: String) -> Self::Request {
-        GcRequest { run: wanted == Wanted::Start, node }
+    fn request(action: JobAction, node: String) -> Self::Request {
+        GcRequest { run: action == JobAction::Start, node }
     }
 
     fn nodes(reply: GcReply) -> Vec<Self> {
@@ -44,10 +44,10 @@ impl Job for GcView {
     }
 
     fn is_started(&self) -> bool {
-        !is_unasked(self)
+        !is_unreachable(self)
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.error.is_empty()
     }
 
@@ -55,13 +55,13 @@ impl Job for GcView {
         GcJson {
             node: self.node.clone(),
             state: state(self),
-            started_at: at(self.started_at_ms),
-            ended_at: at(self.ended_at_ms),
-            tombstones: known(self, self.tombstones),
-            waiting: known(self, self.waiting),
-            reaped: known(self, self.reaped),
+            started_at: optional_time(self.started_at_ms),
+            ended_at: optional_time(self.ended_at_ms),
+            tombstones: count_if_reachable(self, self.tombstones),
+            waiting: count_if_reachable(self, self.waiting),
+            reaped: count_if_reachable(self, self.reaped),
             stays: self.stays.clone(),
-            error: error(&self.error),
+            error: non_empty(&self.error),
         }
     }
 
@@ -77,19 +77,19 @@ impl Job for GcView {
         ])
         .with_tsv_name("LAST SCAN", "last_walk")
         .with_tsv_name("COLLECTED", "reaped")
-        .sparing(&["COLLECTED", "LAST SCAN"]);
+        .with_optional_columns(&["COLLECTED", "LAST SCAN"]);
         for view in nodes {
             let why = match view.error.as_str() {
                 "" => Cell::from(view.stays.join("; ")),
-                error => Cell::toned(error.to_owned(), Tone::Warning),
+                error => Cell::with_tone(error.to_owned(), Tone::Warning),
             };
             table.row(vec![
                 view.node.as_str().into(),
                 state(view).into(),
                 age(view.ended_at_ms, now_ms).into(),
-                known(view, view.tombstones).unwrap_or_else(|| "?".into()).into(),
-                known(view, view.waiting).unwrap_or_else(|| "?".into()).into(),
-                known(view, view.reaped).unwrap_or_else(|| "?".into()).into(),
+                count_if_reachable(view, view.tombstones).unwrap_or_else(|| "?".into()).into(),
+                count_if_reachable(view, view.waiting).unwrap_or_else(|| "?".into()).into(),
+                count_if_reachable(view, view.reaped).unwrap_or_else(|| "?".into()).into(),
                 why,
             ]);
         }
@@ -98,20 +98,20 @@ impl Job for GcView {
 }
 
 /// Formats a count, or returns `None` if the node could not be queried.
-fn known(view: &GcView, number: u64) -> Option<String> {
-    (!is_unasked(view)).then(|| number.to_string())
+fn count_if_reachable(view: &GcView, number: u64) -> Option<String> {
+    (!is_unreachable(view)).then(|| number.to_string())
 }
 
 /// Returns whether the node could not be queried. A reachable node reports a start time even if its
 /// scan failed.
-fn is_unasked(view: &GcView) -> bool {
+fn is_unreachable(view: &GcView) -> bool {
     view.started_at_ms == 0 && !view.error.is_empty()
 }
 
 fn state(view: &GcView) -> &'static str {
     match view {
         GcView { running: true, .. } => "running",
-        view if is_unasked(view) => "unknown",
+        view if is_unreachable(view) => "unknown",
         GcView { error, .. } if !error.is_empty() => "waiting",
         GcView { ended_at_ms: 0, .. } => "never",
         _ => "done",
@@ -123,11 +123,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_has_one_of_five_states_and_a_node_not_asked_has_no_numbers() {
+    fn scan_has_five_states_and_unreachable_node_has_no_counts() {
         let of = |running, started_at_ms, ended_at_ms, error: &str| {
             let error = error.to_owned();
             let view = GcView { running, started_at_ms, ended_at_ms, error, ..Default::default() };
-            (state(&view), known(&view, 0).is_some())
+            (state(&view), count_if_reachable(&view, 0).is_some())
         };
         assert_eq!(of(true, 5, 0, ""), ("running", true));
         assert_eq!(of(false, 5, 9, ""), ("done", true));

@@ -2,12 +2,12 @@
 
 use crate::advice;
 use crate::config::Settings;
-use crate::confirm::{assent, if_protected};
-use crate::connection::{Connection, Kind};
+use crate::confirm::{confirm_if_protected, confirmation_flag};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::time::{now_ms, rfc3339};
 use proto::duration;
 use proto::format::size;
@@ -31,7 +31,7 @@ pub(crate) struct HintJson {
 }
 
 /// A filter that selects hints.
-pub(crate) struct Which {
+pub(crate) struct HintFilter {
     /// The node that stores the hints.
     pub(crate) node: Option<String>,
     /// The node that the hints are destined for.
@@ -43,22 +43,22 @@ pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     action: HintAction,
-    which: Which,
+    filter: HintFilter,
 ) -> Result<Exit, Failure> {
     if action == HintAction::Drop && !settings.yes {
         let what = "dropping hints requires confirmation: the target node will miss these writes until \
              anti-entropy repairs them";
         return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", what)
             .state("nothing was sent")
-            .advice(advice::again(&assent(settings))));
+            .advice(advice::rerun_with(&confirmation_flag(settings))));
     }
     if !matches!(action, HintAction::List | HintAction::Drop) {
-        if_protected(settings, "controlling hint delivery").await?;
+        confirm_if_protected(settings, "controlling hint delivery").await?;
     }
-    let node = which.node.unwrap_or_default();
-    let target = which.target.unwrap_or_default();
+    let node = filter.node.unwrap_or_default();
+    let target = filter.target.unwrap_or_default();
     let mut reply: HintsReply = connection
-        .call("querying hints", Kind::Read, |_| {
+        .call("querying hints", RetryPolicy::Read, |_| {
             let (node, target) = (node.clone(), target.clone());
             HintsRequest { action: action.into(), node, target }
         })
@@ -68,20 +68,20 @@ pub(crate) async fn run(
         natural::sort_by_name(&mut node.hints, |hint| &hint.target);
     }
     print(settings, &reply)?;
-    let unasked = reply.nodes.iter().any(|node| !node.error.is_empty());
-    Ok(if unasked { Exit::Partial } else { Exit::Ok })
+    let unreachable = reply.nodes.iter().any(|node| !node.error.is_empty());
+    Ok(if unreachable { Exit::Partial } else { Exit::Ok })
 }
 
 fn print(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
     let data: Vec<HintJson> = reply.nodes.iter().flat_map(json).collect();
     let mut table = Table::new(&["NODE", "FOR", "STATE", "KEYS", "SIZE", "SINCE", "ERROR"])
-        .sparing(&["SIZE", "SINCE"]);
+        .with_optional_columns(&["SIZE", "SINCE"]);
     for row in reply.nodes.iter().flat_map(rows) {
         table.row(row);
     }
-    let answer = Answer {
+    let answer = CommandResult {
         names: data.iter().map(|hint| hint.node.clone()).collect(),
-        envelope: &Envelope::bare("kvctl.hints/v1", data),
+        envelope: &Envelope::without_cluster("kvctl.hints/v1", data),
         heading: String::new(),
         table,
     };
@@ -89,7 +89,7 @@ fn print(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
 }
 
 fn json(node: &NodeHints) -> Vec<HintJson> {
-    let unasked = (!node.error.is_empty()).then(|| HintJson {
+    let unreachable = (!node.error.is_empty()).then(|| HintJson {
         node: node.node.clone(),
         target: None,
         state: "unknown",
@@ -109,12 +109,12 @@ fn json(node: &NodeHints) -> Vec<HintJson> {
         overflowed: hint.overflowed,
         error: None,
     });
-    unasked.into_iter().chain(hints).collect()
+    unreachable.into_iter().chain(hints).collect()
 }
 
 fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
     if !node.error.is_empty() {
-        let error = Cell::toned(node.error.clone(), Tone::Alarm);
+        let error = Cell::with_tone(node.error.clone(), Tone::Alarm);
         let unknown = || Cell::from("?");
         return vec![vec![
             node.node.as_str().into(),
@@ -132,7 +132,7 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
         vec![
             node.node.as_str().into(),
             hint.target.as_str().into(),
-            Cell::toned(state(node, hint), Tone::Warning),
+            Cell::with_tone(state(node, hint), Tone::Warning),
             hint.keys.to_string().into(),
             size(hint.bytes).into(),
             since.into(),

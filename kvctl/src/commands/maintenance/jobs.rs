@@ -2,11 +2,11 @@
 //! or all nodes, and report its status.
 
 use crate::config::Settings;
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::time::{now_ms, rfc3339};
 use proto::duration;
 use proto::natural;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// The action requested for a background job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum JobAction {
     Start,
     Status,
 }
@@ -30,10 +30,10 @@ pub(crate) trait Job: Sized {
     type Request: Rpc;
 
     /// Returns the output schema name and the description of the action for error messages.
-    fn names(wanted: Wanted) -> (&'static str, &'static str);
+    fn names(action: JobAction) -> (&'static str, &'static str);
 
     /// Builds the request for `node`, or for all nodes if the name is empty.
-    fn request(wanted: Wanted, node: String) -> Self::Request;
+    fn request(action: JobAction, node: String) -> Self::Request;
 
     /// Extracts each node's status from the reply.
     fn nodes(reply: <Self::Request as Rpc>::Reply) -> Vec<Self>;
@@ -44,7 +44,7 @@ pub(crate) trait Job: Sized {
     fn is_started(&self) -> bool;
 
     /// Returns whether the job has found no problems.
-    fn is_well(&self) -> bool;
+    fn is_healthy(&self) -> bool;
 
     fn json(&self) -> Self::Json;
 
@@ -55,32 +55,32 @@ pub(crate) trait Job: Sized {
 pub(crate) async fn run<J: Job>(
     settings: &Settings,
     connection: &Connection,
-    wanted: Wanted,
+    action: JobAction,
     node: Option<String>,
 ) -> Result<Exit, Failure> {
-    let (schema, doing) = J::names(wanted);
+    let (schema, description) = J::names(action);
     let node = node.unwrap_or_default();
     // Starting a job is idempotent, so it is retried like a read.
-    let request = |_| J::request(wanted, node.clone());
-    let mut nodes = J::nodes(connection.call(doing, Kind::Read, request).await?);
+    let request = |_| J::request(action, node.clone());
+    let mut nodes = J::nodes(connection.call(description, RetryPolicy::Read, request).await?);
     natural::sort_by_name(&mut nodes, J::node);
     let data: Vec<J::Json> = nodes.iter().map(J::json).collect();
-    let answer = Answer {
+    let answer = CommandResult {
         names: nodes.iter().map(|node| node.node().to_owned()).collect(),
-        envelope: &Envelope::bare(schema, data),
+        envelope: &Envelope::without_cluster(schema, data),
         heading: String::new(),
         table: J::table(&nodes, now_ms()),
     };
     answer.print(settings)?;
-    Ok(match wanted {
-        Wanted::Start if !nodes.iter().all(J::is_started) => Exit::Partial,
-        Wanted::Status if !nodes.iter().all(J::is_well) => Exit::No,
+    Ok(match action {
+        JobAction::Start if !nodes.iter().all(J::is_started) => Exit::Partial,
+        JobAction::Status if !nodes.iter().all(J::is_healthy) => Exit::NegativeResult,
         _ => Exit::Ok,
     })
 }
 
 /// Formats a timestamp, or returns `None` for 0.
-pub(crate) fn at(unix_ms: u64) -> Option<String> {
+pub(crate) fn optional_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
@@ -93,8 +93,8 @@ pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
 }
 
 /// Returns the text as a string, or `None` if it is empty.
-pub(crate) fn error(words: &str) -> Option<String> {
-    Some(words.to_owned()).filter(|words| !words.is_empty())
+pub(crate) fn non_empty(text: &str) -> Option<String> {
+    Some(text.to_owned()).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
@@ -102,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_never_was_has_no_age() {
+    fn unset_timestamp_has_no_age() {
         assert_eq!(age(0, 90_000), "?");
         assert_eq!(age(30_000, 90_000), "1m00s ago");
         assert_eq!(age(95_000, 90_000), "0ms ago", "the node's clock is ahead");
-        assert_eq!((at(0), error("")), (None, None));
+        assert_eq!((optional_time(0), non_empty("")), (None, None));
     }
 }

@@ -1,6 +1,6 @@
 //! `repair start|status`: anti-entropy rounds.
 
-use super::jobs::{Job, Wanted, age, at, error};
+use super::jobs::{Job, JobAction, age, non_empty, optional_time};
 use crate::output::table::{Cell, Table, Tone};
 use proto::natural;
 use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
@@ -33,15 +33,15 @@ impl Job for RepairView {
     type Json = RepairJson;
     type Request = RepairRequest;
 
-    fn names(wanted: Wanted) -> (&'static str, &'static str) {
-        match wanted {
-            Wanted::Start => ("kvctl.repair.start/v1", "starting repair"),
-            Wanted::Status => ("kvctl.repair.status/v1", "fetching repair status"),
+    fn names(action: JobAction) -> (&'static str, &'static str) {
+        match action {
+            JobAction::Start => ("kvctl.repair.start/v1", "starting repair"),
+            JobAction::Status => ("kvctl.repair.status/v1", "fetching repair status"),
         }
     }
 
-    fn request(wanted: Wanted, node: String) -> Self::Request {
-        RepairRequest { start: wanted == Wanted::Start, node }
+    fn request(action: JobAction, node: String) -> Self::Request {
+        RepairRequest { start: action == JobAction::Start, node }
     }
 
     fn nodes(mut reply: RepairReply) -> Vec<Self> {
@@ -59,7 +59,7 @@ impl Job for RepairView {
         self.error.is_empty()
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.pairs.iter().all(|pair| state(pair) != "failed")
     }
 
@@ -67,30 +67,30 @@ impl Job for RepairView {
         let pair = |pair: &PairView| PairJson {
             peer: pair.peer.clone(),
             state: state(pair),
-            matched_at: at(pair.matched_at_ms),
-            started_at: at(pair.started_at_ms),
-            ended_at: at(pair.ended_at_ms),
+            matched_at: optional_time(pair.matched_at_ms),
+            started_at: optional_time(pair.started_at_ms),
+            ended_at: optional_time(pair.ended_at_ms),
             rounds: pair.rounds.to_string(),
             repaired: pair.repaired.to_string(),
             repaired_last: pair.repaired_last.to_string(),
             leaves_set_right: pair.leaves_set_right.to_string(),
-            error: error(&pair.error),
+            error: non_empty(&pair.error),
         };
         RepairJson {
             node: self.node.clone(),
             pairs: self.pairs.iter().map(pair).collect(),
-            error: error(&self.error),
+            error: non_empty(&self.error),
         }
     }
 
     fn table(nodes: &[Self], now_ms: u64) -> Table {
         let mut table =
             Table::new(&["NODE", "PEER", "STATE", "LAST MATCH", "REPAIRED", "LAST ROUND", "ERROR"])
-                .sparing(&["LAST ROUND", "REPAIRED"]);
+                .with_optional_columns(&["LAST ROUND", "REPAIRED"]);
         for view in nodes {
             if !view.error.is_empty() {
                 let unknown = ["?", "unknown", "?", "?", "?"].map(Cell::from);
-                let error = Cell::toned(view.error.clone(), Tone::Alarm);
+                let error = Cell::with_tone(view.error.clone(), Tone::Alarm);
                 table.row([vec![view.node.as_str().into()], unknown.into(), vec![error]].concat());
             }
             for pair in &view.pairs {
@@ -101,7 +101,7 @@ impl Job for RepairView {
                     age(pair.matched_at_ms, now_ms).into(),
                     pair.repaired.to_string().into(),
                     pair.repaired_last.to_string().into(),
-                    Cell::toned(pair.error.clone(), Tone::Alarm),
+                    Cell::with_tone(pair.error.clone(), Tone::Alarm),
                 ]);
             }
         }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_that_never_was_has_no_time() {
+    fn pair_that_never_matched_has_null_time() {
         assert_eq!(RepairView::default().json().error, None);
         let pair = PairView { peer: "n2".into(), ..Default::default() };
         let view = RepairView { pairs: vec![pair], ..Default::default() };

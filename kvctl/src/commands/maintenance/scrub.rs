@@ -1,6 +1,6 @@
 //! `scrub start|status`: verifies the checksum of every record.
 
-use super::jobs::{Job, Wanted, at, error};
+use super::jobs::{Job, JobAction, non_empty, optional_time};
 use crate::output::table::{Cell, Table, Tone};
 use proto::format::size;
 use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
@@ -28,15 +28,15 @@ impl Job for ScrubView {
     type Json = ScrubJson;
     type Request = ScrubRequest;
 
-    fn names(wanted: Wanted) -> (&'static str, &'static str) {
-        match wanted {
-            Wanted::Start => ("kvctl.scrub.start/v1", "starting scrubs"),
-            Wanted::Status => ("kvctl.scrub.status/v1", "fetching scrub status"),
+    fn names(action: JobAction) -> (&'static str, &'static str) {
+        match action {
+            JobAction::Start => ("kvctl.scrub.start/v1", "starting scrubs"),
+            JobAction::Status => ("kvctl.scrub.status/v1", "fetching scrub status"),
         }
     }
 
-    fn request(wanted: Wanted, node: String) -> Self::Request {
-        ScrubRequest { start: wanted == Wanted::Start, node }
+    fn request(action: JobAction, node: String) -> Self::Request {
+        ScrubRequest { start: action == JobAction::Start, node }
     }
 
     fn nodes(reply: ScrubReply) -> Vec<Self> {
@@ -51,7 +51,7 @@ impl Job for ScrubView {
         self.running
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.bad <= self.healed
     }
 
@@ -59,16 +59,16 @@ impl Job for ScrubView {
         ScrubJson {
             node: self.node.clone(),
             state: state(self),
-            started_at: at(self.started_at_ms),
-            ended_at: at(self.ended_at_ms),
+            started_at: optional_time(self.started_at_ms),
+            ended_at: optional_time(self.ended_at_ms),
             progress_ratio: self.progress_ratio,
             records: self.records.to_string(),
             bytes: self.bytes.to_string(),
             bad: self.bad.to_string(),
             healed: self.healed.to_string(),
-            full_at: at(self.full_at_ms),
-            due_at: at(self.due_at_ms),
-            error: error(&self.error),
+            full_at: optional_time(self.full_at_ms),
+            due_at: optional_time(self.due_at_ms),
+            error: non_empty(&self.error),
         }
     }
 
@@ -85,7 +85,7 @@ impl Job for ScrubView {
             "NEXT DUE",
             "ERROR",
         ];
-        let mut table = Table::new(&titles).sparing(&["NEXT DUE", "BYTES"]);
+        let mut table = Table::new(&titles).with_optional_columns(&["NEXT DUE", "BYTES"]);
         for view in nodes {
             let bad = if view.bad > view.healed { Tone::Alarm } else { Tone::Plain };
             table.row(vec![
@@ -94,10 +94,10 @@ impl Job for ScrubView {
                 format!("{:.0}%", view.progress_ratio * 100.0).into(),
                 view.records.to_string().into(),
                 size(view.bytes).into(),
-                Cell::toned(view.bad.to_string(), bad),
+                Cell::with_tone(view.bad.to_string(), bad),
                 view.healed.to_string().into(),
-                at(view.full_at_ms).unwrap_or_else(|| "-".into()).into(),
-                at(view.due_at_ms).unwrap_or_else(|| "-".into()).into(),
+                optional_time(view.full_at_ms).unwrap_or_else(|| "-".into()).into(),
+                optional_time(view.due_at_ms).unwrap_or_else(|| "-".into()).into(),
                 view.error.as_str().into(),
             ]);
         }

@@ -1,23 +1,23 @@
 //! `quorum explain`: describes the guarantees of a keyspace's N, R, W and mode.
 
 use crate::args::QuorumFlags;
-use crate::commands::cluster::safety::{Meaning, asked};
+use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use proto::v1::{Mode, QuorumMeaning};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The JSON output of `quorum explain`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Explained {
+pub(crate) struct QuorumExplanation {
     keyspace: String,
     sentences: Vec<Sentence>,
-    meaning: Meaning,
+    meaning: QuorumGuarantees,
 }
 
 /// The explanation of one aspect of the quorum settings.
@@ -33,17 +33,17 @@ pub(crate) async fn run(
     flags: QuorumFlags,
 ) -> Result<Exit, Failure> {
     let keyspace = &settings.keyspace;
-    let (view, reply) = asked(connection, keyspace, flags).await?;
+    let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
     let meaning = reply.then.or(reply.now).unwrap_or_default();
     let sentences = sentences(&meaning, reply.partitions);
     let mut table = Table::new(&["ABOUT", "MEANING"]);
     for Sentence { about, text } in &sentences {
         table.row(vec![(*about).into(), text.as_str().into()]);
     }
-    let meaning = Meaning::of(&meaning, reply.partitions);
-    let data = Explained { keyspace: keyspace.clone(), sentences, meaning };
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.quorum.explain/v1", &view, data),
+    let meaning = QuorumGuarantees::from_proto(&meaning, reply.partitions);
+    let data = QuorumExplanation { keyspace: keyspace.clone(), sentences, meaning };
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.quorum.explain/v1", &view, data),
         heading: String::new(),
         table,
         names: vec![keyspace.clone()],
@@ -70,7 +70,10 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
     }
     let last = match (r + w > n, is_sloppy) {
         (true, false) => {
-            format!("a get sees the last successful put, because R+W={} is greater than N={n}", r + w)
+            format!(
+                "a get sees the last successful put, because R+W={} is greater than N={n}",
+                r + w
+            )
         }
         (true, true) => format!(
             "a get sees the last successful put while all {n} replicas are reachable; after a \
@@ -86,7 +89,9 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
              puts",
             meaning.gets_survive, meaning.puts_survive
         ),
-        (gets, puts) => format!("gets fail in {gets} of {partitions} partitions, and puts in {puts}"),
+        (gets, puts) => {
+            format!("gets fail in {gets} of {partitions} partitions, and puts in {puts}")
+        }
     };
     let sentence = |about, text| Sentence { about, text };
     vec![
@@ -94,11 +99,7 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
         sentence("put", put),
         sentence(
             "get",
-            format!(
-                "returns after a response from {} out of {n} (R={r}): {}",
-                nodes(r),
-                away(r)
-            ),
+            format!("returns after a response from {} out of {n} (R={r}): {}", nodes(r), away(r)),
         ),
         sentence("last put", last),
         sentence("now", now),
@@ -109,15 +110,15 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
 mod tests {
     use super::*;
 
-    fn said(n: u32, r: u32, w: u32, mode: Mode) -> Vec<String> {
+    fn explain(n: u32, r: u32, w: u32, mode: Mode) -> Vec<String> {
         let mode = mode as i32;
         let meaning = QuorumMeaning { n, r, w, mode, gets_survive: 1, ..Default::default() };
         sentences(&meaning, 256).into_iter().map(|sentence| sentence.text).collect()
     }
 
     #[test]
-    fn what_a_get_sees_depends_on_r_w_and_the_mode() {
-        let strict = said(3, 2, 2, Mode::Strict);
+    fn read_guarantee_depends_on_r_w_and_mode() {
+        let strict = explain(3, 2, 2, Mode::Strict);
         assert_eq!(strict[0], "is stored on 3 nodes (N=3)");
         assert_eq!(
             strict[1],
@@ -127,13 +128,13 @@ mod tests {
             strict[3],
             "a get sees the last successful put, because R+W=4 is greater than N=3"
         );
-        let sloppy = said(3, 2, 3, Mode::Sloppy);
+        let sloppy = explain(3, 2, 3, Mode::Sloppy);
         assert!(sloppy[1].ends_with(
             "all replicas must be available, unless fallback nodes accept the write instead \
              (sloppy)"
         ));
         assert!(sloppy[3].contains("an older value"), "{}", sloppy[3]);
-        let few = said(3, 1, 1, Mode::Strict);
+        let few = explain(3, 1, 1, Mode::Strict);
         assert_eq!(few[3], "a get may miss the last put, because R+W=2 is not greater than N=3");
         assert_eq!(
             few[4],
@@ -144,6 +145,6 @@ mod tests {
 
     #[test]
     fn linearizable_mode_is_not_described_as_sloppy() {
-        assert_eq!(said(3, 2, 2, Mode::Linearizable), said(3, 2, 2, Mode::Strict));
+        assert_eq!(explain(3, 2, 2, Mode::Linearizable), explain(3, 2, 2, Mode::Strict));
     }
 }

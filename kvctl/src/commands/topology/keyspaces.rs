@@ -1,17 +1,18 @@
 //! `keyspaces list|show|create|delete`: manages keyspaces.
 
 use super::propose;
-use crate::args::{Policy, Propose};
+use crate::args::{KeyspaceOptions, ProposeOptions};
 use crate::config::Settings;
-use crate::confirm::if_protected;
-use crate::connection::{Connection, Kind};
+use crate::confirm::confirm_if_protected;
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
-    KeyspaceJson, compression_name, conflicts_name, limit, mode_name, of_policy,
+    KeyspaceJson, compression_name, conflicts_name, keyspace_from_options, max_value_bytes,
+    mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use proto::duration;
 use proto::format::size;
 use proto::v1::change::Change as Wanted;
@@ -19,14 +20,14 @@ use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
 use std::time::Duration;
 
 /// The default replication factor.
-const N: u32 = 3;
+const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(KeyspaceJson::of).collect();
-    let answer = Answer {
+    let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(KeyspaceJson::from_view).collect();
+    let answer = CommandResult {
         names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
-        envelope: &Envelope::of_view("kvctl.keyspaces.list/v1", &view, data),
+        envelope: &Envelope::from_view("kvctl.keyspaces.list/v1", &view, data),
         heading: String::new(),
         table: table(&view.keyspaces),
     };
@@ -40,9 +41,9 @@ pub(crate) async fn show(
     name: &str,
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let named = |found: &&KeyspaceView| name_of(found) == name;
+    let named = |found: &&KeyspaceView| keyspace_name(found) == name;
     let Some(found) = view.keyspaces.iter().find(named) else {
-        let known: Vec<&str> = view.keyspaces.iter().map(name_of).collect();
+        let known: Vec<&str> = view.keyspaces.iter().map(keyspace_name).collect();
         let what = format!("keyspace {name} does not exist");
         return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).why(format!(
             "cluster {} has these keyspaces: {}",
@@ -50,8 +51,12 @@ pub(crate) async fn show(
             known.join(", ")
         )));
     };
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.keyspaces.show/v1", &view, KeyspaceJson::of(found)),
+    let answer = CommandResult {
+        envelope: &Envelope::from_view(
+            "kvctl.keyspaces.show/v1",
+            &view,
+            KeyspaceJson::from_view(found),
+        ),
         heading: String::new(),
         table: table(std::slice::from_ref(found)),
         names: vec![name.to_owned()],
@@ -64,21 +69,24 @@ pub(crate) async fn create(
     settings: &Settings,
     connection: &Connection,
     name: String,
-    policy: Policy,
+    policy: KeyspaceOptions,
     value_bytes_max: Option<u32>,
 ) -> Result<Exit, Failure> {
     let keyspace = Keyspace {
         value_bytes_max: value_bytes_max.unwrap_or_default(),
-        ..of_policy(&name, &policy, N)
+        ..keyspace_from_options(&name, &policy, DEFAULT_N)
     };
-    let doing = format!("creating keyspace {name}");
-    if_protected(settings, &doing).await?;
-    let made = make(connection, &keyspace).await?;
-    let answer = Answer {
-        envelope: &Envelope::bare("kvctl.keyspaces.create/v1", KeyspaceJson::of_policy(&made)),
+    let action = format!("creating keyspace {name}");
+    confirm_if_protected(settings, &action).await?;
+    let created = create_keyspace(connection, &keyspace).await?;
+    let answer = CommandResult {
+        envelope: &Envelope::without_cluster(
+            "kvctl.keyspaces.create/v1",
+            KeyspaceJson::from_settings(&created),
+        ),
         heading: String::new(),
-        table: policy_table(&made),
-        names: vec![made.name.clone()],
+        table: policy_table(&created),
+        names: vec![created.name.clone()],
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -86,43 +94,44 @@ pub(crate) async fn create(
 
 /// Creates a keyspace. Fails if a node running an earlier release created it with different
 /// settings.
-pub(crate) async fn make(
+pub(crate) async fn create_keyspace(
     connection: &Connection,
     keyspace: &Keyspace,
 ) -> Result<Keyspace, Failure> {
     let name = &keyspace.name;
-    let doing = format!("creating keyspace {name}");
-    let made = connection
-        .call(&doing, Kind::Once, |_| {
+    let action = format!("creating keyspace {name}");
+    let created = connection
+        .call(&action, RetryPolicy::Once, |_| {
             let keyspace = Some(keyspace.clone());
             CreateKeyspaceRequest { keyspace }
         })
         .await?;
     let keeps_siblings =
-        made.conflicts() != keyspace.conflicts() && keyspace.conflicts() == Conflicts::Newest;
+        created.conflicts() != keyspace.conflicts() && keyspace.conflicts() == Conflicts::Newest;
     let newer = |it: &Keyspace| (it.group_by.clone(), it.ttl_max_ms);
-    if keeps_siblings || newer(&made) != newer(keyspace) {
+    if keeps_siblings || newer(&created) != newer(keyspace) {
         let so = match keeps_siblings {
             true => "it keeps siblings instead of using last-write-wins",
             false => "without key groups or a maximum TTL",
         };
         let what = format!("keyspace {name} was created, but {so}");
-        let why = "the node that created it runs an earlier release that does not support these settings";
+        let why =
+            "the node that created it runs an earlier release that does not support these settings";
         return Err(Failure::new(Exit::Partial, "KEYSPACE_OTHERWISE", what).why(why));
     }
-    Ok(made)
+    Ok(created)
 }
 
 pub(crate) async fn delete(
     settings: &Settings,
     connection: &Connection,
     name: String,
-    propose: Propose,
+    propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     propose::propose(settings, connection, vec![Wanted::DropKeyspace(name)], propose).await
 }
 
-fn name_of(view: &KeyspaceView) -> &str {
+fn keyspace_name(view: &KeyspaceView) -> &str {
     view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
 }
 
@@ -133,13 +142,13 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
         keyspace.r.to_string().into(),
         keyspace.w.to_string().into(),
         mode_name(keyspace.mode()).into(),
-        size(u64::from(limit(keyspace))).into(),
+        size(u64::from(max_value_bytes(keyspace))).into(),
         compression_name(keyspace.compression()).into(),
     ]
 }
 
 /// Returns the conflict, TTL and key group columns. They come last because they were added last.
-fn terms_cells(keyspace: &Keyspace) -> [Cell; 3] {
+fn value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     // Show a setting exactly, even if that requires a smaller unit.
     let time = |ttl_ms| {
         let short = duration::format(Duration::from_millis(ttl_ms));
@@ -172,7 +181,7 @@ fn policy_table(keyspace: &Keyspace) -> Table {
         "TTL",
         "GROUP BY",
     ]);
-    table.row(policy_cells(keyspace).into_iter().chain(terms_cells(keyspace)).collect());
+    table.row(policy_cells(keyspace).into_iter().chain(value_setting_cells(keyspace)).collect());
     table
 }
 
@@ -193,11 +202,18 @@ fn table(keyspaces: &[KeyspaceView]) -> Table {
         "TTL",
         "GROUP BY",
     ])
-    .sparing(&["GROUP BY", "TTL", "CONFLICTS", "COMPRESSION", "VALUE MAX", "PARTITIONS"]);
+    .with_optional_columns(&[
+        "GROUP BY",
+        "TTL",
+        "CONFLICTS",
+        "COMPRESSION",
+        "VALUE MAX",
+        "PARTITIONS",
+    ]);
     for view in keyspaces {
         let counted = |count: u32, tone: Tone| match count {
             0 => Cell::from("0"),
-            count => Cell::toned(count.to_string(), tone),
+            count => Cell::with_tone(count.to_string(), tone),
         };
         let keyspace = view.keyspace.clone().unwrap_or_default();
         let mut row = policy_cells(&keyspace);
@@ -205,7 +221,7 @@ fn table(keyspaces: &[KeyspaceView]) -> Table {
         row.push(counted(view.gets_fail, Tone::Alarm));
         row.push(counted(view.puts_fail, Tone::Alarm));
         row.push(counted(view.no_margin, Tone::Warning));
-        row.extend(terms_cells(&keyspace));
+        row.extend(value_setting_cells(&keyspace));
         table.row(row);
     }
     table

@@ -1,18 +1,18 @@
 //! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: membership changes.
 
-use super::init::members;
+use super::init::new_members;
 use super::propose;
 use crate::args::{
-    Add, Apply, Attributes, Drain, Rebalance, Remove, Replace, Set, WaitFor, WaitNode,
+    Add, ApplyOptions, Drain, NodeAttributes, Rebalance, Remove, Replace, Set, WaitFor, WaitNode,
 };
 use crate::commands::cluster::{fresh_view, lag, nodes, safety};
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
-use crate::connection::{Connection, Kind};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope, note};
+use crate::output::{CommandResult, Envelope, note};
 use crate::poller::Poller;
 use crate::time::{now_ms, time_of_day};
 use proto::duration;
@@ -29,11 +29,11 @@ use serde::Serialize;
 use std::time::{Duration, Instant};
 
 /// Interval between progress messages while waiting.
-const NOTE_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's drain state and its remaining requests, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Drained {
+pub(crate) struct DrainStatus {
     node: String,
     draining: bool,
     requests: u32,
@@ -41,7 +41,7 @@ pub(crate) struct Drained {
 
 /// The JSON output of `nodes wait`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Waited {
+pub(crate) struct WaitResult {
     node: String,
     #[serde(rename = "for")]
     target: &'static str,
@@ -53,9 +53,9 @@ pub(crate) async fn add(
     connection: &Connection,
     args: Add,
 ) -> Result<Exit, Failure> {
-    let members = members(&args.members, &args.zone, &args.weight)?;
-    let wanted = members.into_iter().map(Wanted::Add).collect();
-    propose::propose(settings, connection, wanted, args.propose).await
+    let members = new_members(&args.members, &args.zone, &args.weight)?;
+    let changes = members.into_iter().map(Wanted::Add).collect();
+    propose::propose(settings, connection, changes, args.propose).await
 }
 
 pub(crate) async fn remove(
@@ -64,8 +64,8 @@ pub(crate) async fn remove(
     args: Remove,
 ) -> Result<Exit, Failure> {
     let dead = args.dead;
-    let wanted = args.nodes.into_iter().map(|node| Wanted::Remove(RemoveNode { node, dead }));
-    propose::propose(settings, connection, wanted.collect(), args.propose).await
+    let changes = args.nodes.into_iter().map(|node| Wanted::Remove(RemoveNode { node, dead }));
+    propose::propose(settings, connection, changes.collect(), args.propose).await
 }
 
 pub(crate) async fn replace(
@@ -89,7 +89,7 @@ pub(crate) async fn set(
     connection: &Connection,
     args: Set,
 ) -> Result<Exit, Failure> {
-    let Attributes { weight, zone, address } = args.what;
+    let NodeAttributes { weight, zone, address } = args.what;
     let address = address.map(|address| with_port(&address));
     let set = SetNode { node: args.node, weight, zone, address };
     propose::propose(settings, connection, vec![Wanted::Set(set)], args.propose).await
@@ -102,29 +102,29 @@ pub(crate) async fn rebalance(
 ) -> Result<Exit, Failure> {
     if let Some(threshold) = args.threshold {
         let view = connection.view().await?;
-        if let Some(said) = balanced(&view, threshold) {
-            return nothing_to_do(settings, connection, &view, &args.apply, &said).await;
+        if let Some(report) = balanced_message(&view, threshold) {
+            return print_empty_plan(settings, connection, &view, &args.apply, &report).await;
         }
     }
-    let wanted = vec![Wanted::Rebalance(v1::Rebalance {})];
-    propose::change(settings, connection, wanted, None, args.apply, args.throttle).await
+    let changes = vec![Wanted::Rebalance(v1::Rebalance {})];
+    propose::plan_and_apply(settings, connection, changes, None, args.apply, args.throttle).await
 }
 
 /// Prints an empty plan and the reason why no change is needed.
-async fn nothing_to_do(
+async fn print_empty_plan(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
-    apply: &Apply,
-    said: &str,
+    apply: &ApplyOptions,
+    report: &str,
 ) -> Result<Exit, Failure> {
-    note(settings, said);
-    let plan = crate::plan_file::Plan::of_nothing(view);
-    propose::decide(settings, connection, view, &plan, apply, None).await
+    note(settings, report);
+    let plan = crate::plan_file::Plan::empty(view);
+    propose::review_and_apply(settings, connection, view, &plan, apply, None).await
 }
 
 /// Returns a message if every node is within `threshold` of its fair share.
-fn balanced(view: &ClusterView, threshold: f64) -> Option<String> {
+fn balanced_message(view: &ClusterView, threshold: f64) -> Option<String> {
     let far = |node: &NodeView| match node.fair_ratio {
         fair if fair > 0.0 => (node.share_ratio / fair - 1.0).abs(),
         _ => 0.0,
@@ -132,7 +132,11 @@ fn balanced(view: &ClusterView, threshold: f64) -> Option<String> {
     let worst = view.nodes.iter().max_by(|a, b| far(a).total_cmp(&far(b)))?;
     let off = far(worst);
     (off <= threshold).then(|| {
-        format!("the cluster is balanced; {} has the largest deviation from its fair share: {:.1}%", worst.name, off * 100.0)
+        format!(
+            "the cluster is balanced; {} has the largest deviation from its fair share: {:.1}%",
+            worst.name,
+            off * 100.0
+        )
     })
 }
 
@@ -143,16 +147,16 @@ pub(crate) async fn drain(
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
     nodes::find(&view, &args.node)?;
-    let safe = safety::of_nodes(connection).await.ok();
+    let safe = safety::fetch_node_safety(connection).await.ok();
     let safe = safe.and_then(|reply| reply.nodes.into_iter().find(|node| node.node == args.node));
-    let details = safe.map(|safe| format!("  safe to stop  {}", safety::words(&safe)));
+    let details = safe.map(|safe| format!("  safe to stop  {}", safety::describe(&safe)));
     let question = Question {
-        what: format!("draining {}", args.node),
+        action: format!("draining {}", args.node),
         details: details.into_iter().collect(),
-        ask: format!("Drain {} in cluster {}?", args.node, view.name),
+        prompt: format!("Drain {} in cluster {}?", args.node, view.name),
     };
     confirm(settings, question).await?;
-    let mut requests = ask(connection, &args.node, true).await?.requests;
+    let mut requests = set_draining(connection, &args.node, true).await?.requests;
     let mut poller = Poller::new(settings.wait_timeout);
     while args.wait && requests > 0 {
         if !poller.pause().await {
@@ -162,8 +166,8 @@ pub(crate) async fn drain(
                 .state("the node rejects new requests and is finishing the remaining ones")
                 .advice(format!("kvctl nodes drain {} --wait --yes", quoted(&args.node))));
         }
-        let reply = ask(connection, &args.node, true).await;
-        if let Some(reply) = poller.bear(connection, reply).await? {
+        let reply = set_draining(connection, &args.node, true).await;
+        if let Some(reply) = poller.tolerate(connection, reply).await? {
             requests = reply.requests;
         }
     }
@@ -178,20 +182,24 @@ pub(crate) async fn undrain(
     let view = connection.view().await?;
     nodes::find(&view, &node)?;
     let question = Question {
-        what: format!("undraining {node}"),
+        action: format!("undraining {node}"),
         details: Vec::new(),
-        ask: format!("Allow {node} in cluster {} to accept client requests again?", view.name),
+        prompt: format!("Allow {node} in cluster {} to accept client requests again?", view.name),
     };
     confirm(settings, question).await?;
-    let requests = ask(connection, &node, false).await?.requests;
+    let requests = set_draining(connection, &node, false).await?.requests;
     print_drained(settings, &view, "kvctl.nodes.undrain/v1", node, false, requests)
 }
 
-async fn ask(connection: &Connection, node: &str, on: bool) -> Result<DrainReply, Failure> {
-    let doing = if on { "draining" } else { "undraining" };
+async fn set_draining(
+    connection: &Connection,
+    node: &str,
+    on: bool,
+) -> Result<DrainReply, Failure> {
+    let action = if on { "draining" } else { "undraining" };
     // Draining is idempotent, so it is retried like a read.
     connection
-        .call(&format!("{doing} {node}"), Kind::Read, |_| DrainRequest {
+        .call(&format!("{action} {node}"), RetryPolicy::Read, |_| DrainRequest {
             node: node.to_owned(),
             on,
         })
@@ -210,9 +218,9 @@ fn print_drained(
     let word = if draining { "yes" } else { "no" };
     table.row(vec![node.as_str().into(), word.into(), requests.to_string().into()]);
     let names = vec![node.clone()];
-    let data = Drained { node, draining, requests };
-    let envelope = &Envelope::of_view(schema, view, data);
-    Answer { envelope, heading: String::new(), table, names }.print(settings)?;
+    let data = DrainStatus { node, draining, requests };
+    let envelope = &Envelope::from_view(schema, view, data);
+    CommandResult { envelope, heading: String::new(), table, names }.print(settings)?;
     Ok(Exit::Ok)
 }
 
@@ -222,21 +230,21 @@ pub(crate) async fn wait(
     args: WaitNode,
 ) -> Result<Exit, Failure> {
     let start = Instant::now();
-    let mut poller = Poller::from_the_start(settings.wait_timeout);
+    let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     let mut noted = start;
     loop {
         let view = fresh_view::view(connection).await;
         let mut missing = "no node is responding".to_owned();
-        if let Some(view) = poller.bear(connection, view).await? {
-            match lacks(&view, &args)? {
+        if let Some(view) = poller.tolerate(connection, view).await? {
+            match unmet_condition(&view, &args)? {
                 None => return print_waited(settings, &view, args, start.elapsed()),
                 Some(lacking) => missing = lacking,
             }
-            if is_up_for_others(&view, &args.node) {
-                connection.leave_node().await;
+            if is_up_but_silent(&view, &args.node) {
+                connection.switch_node().await;
             }
         }
-        if noted.elapsed() >= NOTE_EVERY {
+        if noted.elapsed() >= PROGRESS_INTERVAL {
             noted = Instant::now();
             note(settings, &format!("{} {} {missing}", time_of_day(now_ms()), args.node));
         }
@@ -251,34 +259,34 @@ pub(crate) async fn wait(
 }
 
 /// Returns the reason why the wait condition is not met yet, or `None` if it is met.
-fn lacks(view: &ClusterView, args: &WaitNode) -> Result<Option<String>, Failure> {
+fn unmet_condition(view: &ClusterView, args: &WaitNode) -> Result<Option<String>, Failure> {
     if args.target == WaitFor::Left {
         let there = view.nodes.iter().any(|node| node.name == args.node);
         return Ok(there.then(|| "is still in the cluster".to_owned()));
     }
     let node = nodes::find(view, &args.node)?;
     Ok(match args.target {
-        WaitFor::Up | WaitFor::Left => not_up(node),
-        WaitFor::InSync => not_in_sync(view, node),
+        WaitFor::Up | WaitFor::Left => not_up_reason(node),
+        WaitFor::InSync => not_in_sync_reason(view, node),
     })
 }
 
 /// Returns whether a node is considered up but silent, in which case only the connected node may be
 /// unable to reach it.
-fn is_up_for_others(view: &ClusterView, name: &str) -> bool {
+fn is_up_but_silent(view: &ClusterView, name: &str) -> bool {
     let mut nodes = view.nodes.iter().filter(|node| node.name == name);
     nodes.any(|node| node.state() == NodeState::Up && !node.silent.is_empty())
 }
 
-fn not_up(node: &NodeView) -> Option<String> {
+fn not_up_reason(node: &NodeView) -> Option<String> {
     if node.state() != NodeState::Up {
         return Some(format!("is {}", nodes::state_name(node.state())));
     }
-    fresh_view::goes(node)
+    fresh_view::unreliability_reason(node)
 }
 
-fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
-    if let Some(words) = not_up(node) {
+fn not_in_sync_reason(view: &ClusterView, node: &NodeView) -> Option<String> {
+    if let Some(words) = not_up_reason(node) {
         return Some(words);
     }
     let membership = nodes::membership_name(node.membership());
@@ -290,7 +298,7 @@ fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
     }
     // An unresponsive node may hold hints for this node. A node without a connection to this node
     // cannot tolerate the loss of another node.
-    if let Some(words) = fresh_view::doubt(view).or_else(|| unlinked(view, node)) {
+    if let Some(words) = fresh_view::unreliable_nodes(view).or_else(|| missing_link(view, node)) {
         return Some(words);
     }
     match &node.lag {
@@ -305,14 +313,14 @@ fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
 
 /// Describes a missing connection, in either direction, between this node and another node that is
 /// up.
-fn unlinked(view: &ClusterView, node: &NodeView) -> Option<String> {
-    let says_no = |of: &NodeView, by: &NodeView| {
-        let said = of.seen_by.iter().find(|said| said.node == by.name);
-        said.is_some_and(|said| said.since_ms > 0 && !said.linked) // 0 means that it has not reported
+fn missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
+    let reports_no_link = |of: &NodeView, by: &NodeView| {
+        let report = of.seen_by.iter().find(|report| report.node == by.name);
+        report.is_some_and(|report| report.since_ms > 0 && !report.linked) // 0 means that it has not reported
     };
     let others = view.nodes.iter().filter(|other| other.name != node.name);
     let mut up = others.filter(|other| other.state() == NodeState::Up);
-    up.find_map(|other| match (says_no(node, other), says_no(other, node)) {
+    up.find_map(|other| match (reports_no_link(node, other), reports_no_link(other, node)) {
         (true, _) => Some(format!("has no connection from {}", other.name)),
         (_, true) => Some(format!("has no connection to {}", other.name)),
         _ => None,
@@ -343,9 +351,9 @@ fn print_waited(
     table.row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
     let names = vec![args.node.clone()];
     let waited_ms = waited.as_millis() as u64;
-    let data = Waited { node: args.node, target, waited_ms };
-    let envelope = &Envelope::of_view("kvctl.nodes.wait/v1", view, data);
-    Answer { envelope, heading: String::new(), table, names }.print(settings)?;
+    let data = WaitResult { node: args.node, target, waited_ms };
+    let envelope = &Envelope::from_view("kvctl.nodes.wait/v1", view, data);
+    CommandResult { envelope, heading: String::new(), table, names }.print(settings)?;
     Ok(Exit::Ok)
 }
 
@@ -363,12 +371,12 @@ mod tests {
         }
     }
 
-    fn lacking(node: NodeView, target: WaitFor) -> Option<String> {
-        lacks(&view(node), &WaitNode { node: "n1".into(), target }).unwrap()
+    fn unmet_for(node: NodeView, target: WaitFor) -> Option<String> {
+        unmet_condition(&view(node), &WaitNode { node: "n1".into(), target }).unwrap()
     }
 
     #[test]
-    fn in_sync_is_a_member_that_is_up_and_known_to_lack_nothing() {
+    fn in_sync_requires_an_up_member_with_known_zero_lag() {
         let up = NodeState::Up as i32;
         let member = Membership::Member as i32;
         let lag = |since_ms, unheard: &[&str]| {
@@ -376,7 +384,7 @@ mod tests {
             Some(Lag { since_ms, unheard, ..Default::default() })
         };
         let node = |lag| NodeView { state: up, membership: member, lag, ..Default::default() };
-        let missing = |node| lacking(node, WaitFor::InSync);
+        let missing = |node| unmet_for(node, WaitFor::InSync);
         assert_eq!(missing(node(lag(0, &[]))), None);
         assert_eq!(missing(node(lag(50_000, &[]))).unwrap(), "lags by 10s");
         assert_eq!(missing(node(lag(0, &["n2"]))).unwrap(), "may be missing writes");
@@ -384,25 +392,25 @@ mod tests {
         let joining = Membership::Joining as i32;
         let joining = NodeView { membership: joining, ..node(lag(0, &[])) };
         assert_eq!(missing(joining.clone()).unwrap(), "is joining");
-        assert_eq!(lacking(joining, WaitFor::Up), None);
+        assert_eq!(unmet_for(joining, WaitFor::Up), None);
         let down = NodeView { state: NodeState::Down as i32, ..node(lag(0, &[])) };
         assert_eq!(missing(down).unwrap(), "is down");
     }
 
     #[test]
-    fn who_is_not_there_has_left_and_is_otherwise_unknown() {
+    fn absent_node_satisfies_left_and_is_otherwise_unknown() {
         let empty = ClusterView::default();
         let args = |target| WaitNode { node: "n1".into(), target };
-        assert_eq!(lacks(&empty, &args(WaitFor::Left)).unwrap(), None);
-        assert_eq!(lacks(&empty, &args(WaitFor::Up)).unwrap_err().exit, Exit::NotFound);
-        assert!(lacking(NodeView::default(), WaitFor::Left).is_some());
+        assert_eq!(unmet_condition(&empty, &args(WaitFor::Left)).unwrap(), None);
+        assert_eq!(unmet_condition(&empty, &args(WaitFor::Up)).unwrap_err().exit, Exit::NotFound);
+        assert!(unmet_for(NodeView::default(), WaitFor::Left).is_some());
     }
 
     #[test]
-    fn balance_is_judged_by_the_node_furthest_off() {
+    fn balance_depends_on_the_largest_deviation() {
         let node = |share_ratio| NodeView { share_ratio, fair_ratio: 0.5, ..Default::default() };
         let view = ClusterView { nodes: vec![node(0.5), node(0.46)], ..Default::default() };
-        assert!(balanced(&view, 0.05).is_none());
-        assert!(balanced(&view, 0.09).unwrap().contains("8.0%"));
+        assert!(balanced_message(&view, 0.05).is_none());
+        assert!(balanced_message(&view, 0.09).unwrap().contains("8.0%"));
     }
 }

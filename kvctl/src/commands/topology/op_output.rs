@@ -5,7 +5,7 @@ use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, Answer, Envelope};
+use crate::output::{self, CommandResult, Envelope};
 use crate::time::now_ms;
 use proto::duration;
 use proto::format::{size, size_progress};
@@ -25,10 +25,10 @@ pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
     {
         return output::write(heading.as_bytes());
     }
-    let answer = Answer {
-        envelope: &Envelope::of_view(SCHEMA, view, OpJson::of(op)),
+    let answer = CommandResult {
+        envelope: &Envelope::from_view(SCHEMA, view, OpJson::from_proto(op)),
         heading,
-        table: op_view::pairs(settings, op),
+        table: op_view::transfer_table(settings, op),
         names: vec![op.id.clone()],
     };
     answer.print(settings)
@@ -53,7 +53,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
         "+NAMED", "+CLOSED",
     ])
     .with_tsv_name("CHANGES", "what")
-    .sparing(&["BY", "RATE", "DATA", "COPIES", "AGE", "ETA"]);
+    .with_optional_columns(&["BY", "RATE", "DATA", "COPIES", "AGE", "ETA"]);
     let now = now_ms();
     for op in ops {
         let over = is_over(op);
@@ -63,7 +63,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
         table.row(vec![
             op.id.as_str().into(),
             state_cell(settings, op),
-            what(op).into(),
+            summarize_changes(op).into(),
             match op.state() {
                 OpState::Cancelled => "-".into(),
                 _ => format!("{}%", op_view::progress_percent(op)).into(),
@@ -75,7 +75,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
             stuck_cell(op),
             op.by.as_str().into(),
             for_ms(now.saturating_sub(op.at_ms)).into(),
-            op_view::given_name(op).unwrap_or("-").into(),
+            op_view::user_given_name(op).unwrap_or("-").into(),
             format!("{}/{}", op.transitions_closed, op.transitions_total).into(),
         ]);
     }
@@ -83,7 +83,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
 }
 
 /// Summarizes an operation as its first change and the number of further changes.
-fn what(op: &Op) -> String {
+fn summarize_changes(op: &Op) -> String {
     let first = op.lines.first().cloned().unwrap_or_default();
     match op.lines.len() {
         0 | 1 => first,
@@ -96,9 +96,9 @@ fn state_cell(settings: &Settings, op: &Op) -> Cell {
     match op.state() {
         OpState::Running | OpState::Paused if op.needs_attention => {
             let sign = if settings.ascii { "!" } else { "▲" };
-            Cell::toned(format!("{name} {sign}"), Tone::Warning)
+            Cell::with_tone(format!("{name} {sign}"), Tone::Warning)
         }
-        OpState::Cancelled => Cell::toned(name, Tone::Warning),
+        OpState::Cancelled => Cell::with_tone(name, Tone::Warning),
         _ => name.into(),
     }
 }
@@ -106,7 +106,7 @@ fn state_cell(settings: &Settings, op: &Op) -> Cell {
 fn stuck_cell(op: &Op) -> Cell {
     match stuck_count(op) {
         0 => "0".into(),
-        stuck => Cell::toned(stuck.to_string(), Tone::Warning),
+        stuck => Cell::with_tone(stuck.to_string(), Tone::Warning),
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn tsv_header_is_stable() {
-        let settings = Settings::resolve(&crate::args::Global::default(), &|_| None).unwrap();
+        let settings = Settings::resolve(&crate::args::GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
             table(&settings, &[]).tsv(),
             "op\tstate\twhat\tdone\tcopies\tdata\trate\teta\tstuck\tby\tage\tnamed\tclosed\n"

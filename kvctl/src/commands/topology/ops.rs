@@ -2,15 +2,15 @@
 
 use super::op_output::{print_one, table};
 use super::{propose, wait};
-use crate::args::{self, Apply};
-use crate::commands::cluster::op_calls::{ask, first, one};
+use crate::args::{self, ApplyOptions};
+use crate::commands::cluster::op_calls::{extract_op, get, send_action};
 use crate::commands::cluster::op_view::OpJson;
 use crate::config::Settings;
-use crate::confirm::if_protected;
+use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{Answer, Envelope, note};
+use crate::output::{CommandResult, Envelope, note};
 use proto::v1::change::Change as Wanted;
 use proto::v1::{OpState, OpsAction};
 
@@ -21,30 +21,32 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     match command {
         args::Ops::List => list(settings, connection).await,
-        args::Ops::Show { op } => steer(settings, connection, OpsAction::List, &op, None).await,
+        args::Ops::Show { op } => control(settings, connection, OpsAction::List, &op, None).await,
         args::Ops::Wait { op, stall_timeout } => {
-            let op = one(connection, &op).await?;
+            let op = get(connection, &op).await?;
             let view = connection.view().await?;
             let ended = wait::follow(settings, connection, op, stall_timeout).await?;
             print_one(settings, &view, &ended)?;
-            Ok(propose::exit_of(&ended))
+            Ok(propose::exit_code(&ended))
         }
-        args::Ops::Pause { op } => steer(settings, connection, OpsAction::Pause, &op, None).await,
-        args::Ops::Resume { op } => steer(settings, connection, OpsAction::Resume, &op, None).await,
+        args::Ops::Pause { op } => control(settings, connection, OpsAction::Pause, &op, None).await,
+        args::Ops::Resume { op } => {
+            control(settings, connection, OpsAction::Resume, &op, None).await
+        }
         args::Ops::Throttle { op, rate } => {
-            steer(settings, connection, OpsAction::Throttle, &op, Some(rate)).await
+            control(settings, connection, OpsAction::Throttle, &op, Some(rate)).await
         }
         args::Ops::Cancel { op, apply } => cancel(settings, connection, op, apply).await,
     }
 }
 
 async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let reply = ask(connection, OpsAction::List, "", None).await?;
+    let reply = send_action(connection, OpsAction::List, "", None).await?;
     let view = connection.view().await?;
-    let data: Vec<OpJson> = reply.ops.iter().map(OpJson::of).collect();
-    let answer = Answer {
+    let data: Vec<OpJson> = reply.ops.iter().map(OpJson::from_proto).collect();
+    let answer = CommandResult {
         names: reply.ops.iter().map(|op| op.id.clone()).collect(),
-        envelope: &Envelope::of_view("kvctl.ops.list/v1", &view, data),
+        envelope: &Envelope::from_view("kvctl.ops.list/v1", &view, data),
         heading: String::new(),
         table: table(settings, &reply.ops),
     };
@@ -53,7 +55,7 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
 }
 
 /// Applies `action` to one operation and prints the operation.
-async fn steer(
+async fn control(
     settings: &Settings,
     connection: &Connection,
     action: OpsAction,
@@ -61,10 +63,10 @@ async fn steer(
     rate: Option<u64>,
 ) -> Result<Exit, Failure> {
     if action != OpsAction::List {
-        if_protected(settings, &format!("controlling {op}")).await?;
+        confirm_if_protected(settings, &format!("controlling {op}")).await?;
     }
-    let reply = ask(connection, action, op, rate).await?;
-    let op = first(reply, op)?;
+    let reply = send_action(connection, action, op, rate).await?;
+    let op = extract_op(reply, op)?;
     if action != OpsAction::List && op.state() == OpState::Done {
         note(settings, &format!("{} has already finished; nothing was changed", op.id));
     }
@@ -77,7 +79,7 @@ async fn cancel(
     settings: &Settings,
     connection: &Connection,
     op: String,
-    apply: Apply,
+    apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
-    propose::change(settings, connection, vec![Wanted::Cancel(op)], None, apply, None).await
+    propose::plan_and_apply(settings, connection, vec![Wanted::Cancel(op)], None, apply, None).await
 }

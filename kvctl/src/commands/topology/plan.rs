@@ -3,7 +3,7 @@
 use super::{plan_view, propose};
 use crate::advice;
 use crate::args::format::Format;
-use crate::args::{self, Apply, PlanSource};
+use crate::args::{self, ApplyOptions, PlanSource};
 use crate::change::Change;
 use crate::commands::cluster::ring;
 use crate::config::Settings;
@@ -11,8 +11,8 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, ClusterName, Envelope, note};
-use crate::plan_file::{self, Kept, Plan, SCHEMA};
+use crate::output::{ClusterName, CommandResult, Envelope, note};
+use crate::plan_file::{self, Plan, SCHEMA, SavedPlan};
 use crate::topology::{Difference, Topology};
 use proto::shell::quoted;
 use proto::v1::change::Change as Wanted;
@@ -53,10 +53,10 @@ async fn create(
     let mut changes: Vec<v1::Change> =
         source.undo.map(|op| v1::Change { change: Some(Wanted::Undo(op)) }).into_iter().collect();
     if let Some(declared) = &declared {
-        let found = declared.differences(&ring::layout(connection).await?);
+        let found = declared.differences(&ring::fetch_layout(connection).await?);
         changes.extend(found.into_iter().map(|difference| difference.change));
     }
-    let plan = made(connection, &view, changes).await?;
+    let plan = build_plan(connection, &view, changes).await?;
     let document = plan_view::envelope(&view, &plan);
     if let Some(out) = &out {
         plan_file::write(out, &document)?;
@@ -68,32 +68,34 @@ async fn create(
             note(settings, &format!("saved; to apply it: kvctl plan apply {file}"))
         }
         None if plan.lines.is_empty() => {}
-        None => note(settings, &format!("not saved; to save it: {}", advice::again("--out FILE"))),
+        None => {
+            note(settings, &format!("not saved; to save it: {}", advice::rerun_with("--out FILE")))
+        }
     }
     Ok(Exit::Ok)
 }
 
 /// Creates a plan for the changes, without contacting the cluster if there are none.
-async fn made(
+async fn build_plan(
     connection: &Connection,
     view: &ClusterView,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
     if changes.is_empty() {
-        return Ok(Plan::of_nothing(view));
+        return Ok(Plan::empty(view));
     }
-    propose::make(connection, changes).await
+    propose::create_plan(connection, changes).await
 }
 
 fn show(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
-    let kept = Kept::read(file)?;
-    let cluster = ClusterName { name: kept.cluster.clone(), id: kept.cluster_id.clone() };
+    let saved = SavedPlan::read(file)?;
+    let cluster = ClusterName { name: saved.cluster.clone(), id: saved.cluster_id.clone() };
     let document = Envelope {
         cluster: Some(cluster),
-        ring: Some(kept.plan.base.ring.clone()),
-        ..Envelope::bare(SCHEMA, &kept.plan)
+        ring: Some(saved.plan.base.ring.clone()),
+        ..Envelope::without_cluster(SCHEMA, &saved.plan)
     };
-    plan_view::print(settings, &document, &kept.cluster)?;
+    plan_view::print(settings, &document, &saved.cluster)?;
     Ok(Exit::Ok)
 }
 
@@ -105,50 +107,50 @@ async fn diff(
 ) -> Result<Exit, Failure> {
     let declared = Topology::read(file)?;
     let view = connection.view().await?;
-    let found = declared.differences(&ring::layout(connection).await?);
+    let found = declared.differences(&ring::fetch_layout(connection).await?);
     let json = |difference: &Difference| DifferenceJson {
-        words: difference.words.clone(),
-        change: Change::of_wire(&difference.change),
+        words: difference.description.clone(),
+        change: Change::from_wire(&difference.change),
     };
     let mut table = Table::new(&["DIFFERENCE"]);
     for difference in &found {
-        table.row(vec![difference.words.as_str().into()]);
+        table.row(vec![difference.description.as_str().into()]);
     }
     let data: Vec<DifferenceJson> = found.iter().map(json).collect();
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.plan.diff/v1", &view, data),
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.plan.diff/v1", &view, data),
         heading: String::new(),
         table,
-        names: found.iter().map(|difference| difference.words.clone()).collect(),
+        names: found.iter().map(|difference| difference.description.clone()).collect(),
     };
-    let for_people = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
-    match found.is_empty() && for_people {
+    let is_human_readable = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
+    match found.is_empty() && is_human_readable {
         true => note(settings, &format!("cluster {} matches the topology file", view.name)),
         false => answer.print(settings)?,
     }
-    Ok(if exit_code && !found.is_empty() { Exit::No } else { Exit::Ok })
+    Ok(if exit_code && !found.is_empty() { Exit::NegativeResult } else { Exit::Ok })
 }
 
 async fn apply(
     settings: &Settings,
     connection: &Connection,
     file: &Path,
-    apply: Apply,
+    apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
-    let kept = Kept::read(file)?;
+    let saved = SavedPlan::read(file)?;
     if let Some(done) = propose::attach(settings, connection, &apply).await? {
         return Ok(done);
     }
     let view = connection.view().await?;
-    kept.check_cluster(&view)?;
-    propose::decide(settings, connection, &view, &kept.plan, &apply, None).await
+    saved.check_cluster(&view)?;
+    propose::review_and_apply(settings, connection, &view, &saved.plan, &apply, None).await
 }
 
 /// Deletes a plan file. The file is parsed first, so that no other kind of file can be deleted by
 /// mistake.
 fn discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
-    let kept = Kept::read(file)?;
+    let saved = SavedPlan::read(file)?;
     std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;
-    note(settings, &format!("discarded plan {}", kept.plan.short_name()));
+    note(settings, &format!("discarded plan {}", saved.plan.short_name()));
     Ok(Exit::Ok)
 }

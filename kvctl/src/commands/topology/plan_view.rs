@@ -17,7 +17,7 @@ const NODES_SHOWN: usize = 12;
 /// Wraps a plan in the standard JSON envelope.
 pub(crate) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
     let ring = Some(plan.base.ring.clone());
-    Envelope { ring, ..Envelope::of_view(SCHEMA, view, plan) }
+    Envelope { ring, ..Envelope::from_view(SCHEMA, view, plan) }
 }
 
 /// Prints a plan as the command's result.
@@ -37,13 +37,13 @@ pub(crate) fn print(
         Format::Name if plan.digest.is_empty() => Ok(()), // an empty plan has no name
         Format::Name => output::write(format!("{}\n", plan.short_name()).as_bytes()),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
-            output::write(text(settings, plan, cluster, settings.stdout).as_bytes())
+            output::write(render(settings, plan, cluster, settings.stdout).as_bytes())
         }
     }
 }
 
 /// Renders a plan as human-readable text.
-pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
+pub(crate) fn render(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
     let (cluster, ring) = (printable(cluster), printable(&plan.base.ring));
     if plan.lines.is_empty() {
         return format!(
@@ -57,21 +57,21 @@ pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stre
         text += &format!("  {}\n", printable(line));
     }
     let summary = plan.summary();
-    for (name, said) in facts(&summary, settings.ascii) {
-        text += &format!("  {name:<7}  {said}\n");
+    for (name, description) in facts(&summary, settings.ascii) {
+        text += &format!("  {name:<7}  {description}\n");
     }
     let marked = |text: &str, tone: Tone| {
         let shown = printable(text);
         if stream.color { format!("{}{shown}\x1b[0m", tone.sequence()) } else { shown }
     };
     let (warning, alarm) = if settings.ascii { ("!", "X") } else { ("▲", "✖") };
-    for warned in &plan.warnings {
-        text += &format!("  {}\n", marked(&format!("{warning} {warned}"), Tone::Warning));
+    for message in &plan.warnings {
+        text += &format!("  {}\n", marked(&format!("{warning} {message}"), Tone::Warning));
     }
     for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
     }
-    text + &nodes(settings, &summary, stream)
+    text + &render_nodes(settings, &summary, stream)
 }
 
 /// Describes how the effects of the plan `now` differ from those of the plan `was`.
@@ -90,24 +90,20 @@ pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     let words = |list: &[String]| if list.is_empty() { "none".into() } else { list.join("; ") };
     differ("changes", words(&was.lines), words(&now.lines));
     differ("lost", words(&losses(&old)), words(&losses(&new)));
-    differ(
-        "minimum live copies",
-        was.min_live_copies.to_string(),
-        now.min_live_copies.to_string(),
-    );
+    differ("minimum live copies", was.min_live_copies.to_string(), now.min_live_copies.to_string());
     for node in &was.nodes {
         let same = now.nodes.iter().find(|other| other.name == node.name);
-        let after = same.map_or_else(|| "not in the plan".into(), held_after);
-        differ(&node.name, held_after(node), after);
+        let after = same.map_or_else(|| "not in the plan".into(), describe_share_after);
+        differ(&node.name, describe_share_after(node), after);
     }
     let known = |node: &&Node| was.nodes.iter().any(|other| other.name == node.name);
     for node in now.nodes.iter().filter(|node| !known(node)) {
-        differ(&node.name, "not in the plan".into(), held_after(node));
+        differ(&node.name, "not in the plan".into(), describe_share_after(node));
     }
     lines
 }
 
-fn nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String {
+fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String {
     let wide = settings.format == Format::Wide;
     let nodes: Vec<&PlanNode> = match wide {
         true => plan.nodes.iter().collect(),
@@ -120,7 +116,7 @@ fn nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String {
     if nodes.is_empty() {
         return String::new();
     }
-    table(settings, &nodes).shown(wide, stream) + &more
+    table(settings, &nodes).render(wide, stream) + &more
 }
 
 fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
@@ -150,14 +146,14 @@ fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
     table
 }
 
-fn held_after(node: &Node) -> String {
+fn describe_share_after(node: &Node) -> String {
     format!("{} share, {} copies", percent(node.share_ratio_after), node.copies_after)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
     use crate::plan_file::tests::sample;
 
     fn safety(plan: &Plan) -> String {
@@ -165,12 +161,12 @@ mod tests {
     }
 
     fn settings(ascii: bool) -> Settings {
-        let flags = Global { ascii, ..Global::default() };
+        let flags = GlobalArgs { ascii, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
 
     #[test]
-    fn a_plan_says_what_moves_how_safe_it_is_and_who_has_what_afterwards() {
+    fn plan_shows_moves_safety_and_resulting_shares() {
         let expected = "\
 plan 9f9f9f9f for prod on ring 118 (nothing changed yet)
   + n13 zone a
@@ -186,13 +182,13 @@ n13   0 → 6.5%     0 → 25   25.0 GiB    25%
 n10   9.4% → 6.8%  36 → 26  26.0 GiB    26%
 n1    8.3%         32       32.0 GiB    32%
 ";
-        assert_eq!(text(&settings(false), &sample(), "prod", Stream::default()), expected);
-        let plain = text(&settings(true), &sample(), "prod", Stream::default());
+        assert_eq!(render(&settings(false), &sample(), "prod", Stream::default()), expected);
+        let plain = render(&settings(true), &sample(), "prod", Stream::default());
         assert!(plain.is_ascii(), "{plain}");
     }
 
     #[test]
-    fn what_is_said_to_be_safe_is_not_denied_below() {
+    fn safety_line_is_consistent_with_the_details() {
         let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample() };
         assert_eq!(safety(&safe), "live copies never drop; zones stay distinct; peak disk 63%");
         // Dropping a keyspace loses data even though no node is lost.
@@ -204,8 +200,8 @@ n1    8.3%         32       32.0 GiB    32%
                 Node { zone, zone_after, ..sample().nodes.remove(0) }
             };
             let nodes = zones.iter().map(node).collect();
-            let said = safety(&Plan { nodes, disk_peak_ratio: 0.0, ..safe.clone() });
-            said.trim_start_matches("live copies never drop").to_owned()
+            let description = safety(&Plan { nodes, disk_peak_ratio: 0.0, ..safe.clone() });
+            description.trim_start_matches("live copies never drop").to_owned()
         };
         assert_eq!(zones(&[("a", "a"), ("b", "b"), ("c", "")]), "; copies in 2 zones instead of 3");
         assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; copies in 1 zone instead of 2");
@@ -215,14 +211,17 @@ n1    8.3%         32       32.0 GiB    32%
     }
 
     #[test]
-    fn a_plan_of_nothing_says_so() {
+    fn empty_plan_reports_nothing_to_change() {
         let plan = Plan { lines: Vec::new(), ..sample() };
-        let said = text(&settings(false), &plan, "prod", Stream::default());
-        assert_eq!(said, "nothing to change: cluster prod on ring 118 is already in the requested state\n");
+        let description = render(&settings(false), &plan, "prod", Stream::default());
+        assert_eq!(
+            description,
+            "nothing to change: cluster prod on ring 118 is already in the requested state\n"
+        );
     }
 
     #[test]
-    fn only_what_differs_is_said_of_two_plans() {
+    fn plan_comparison_lists_only_differences() {
         assert_eq!(differences(&sample(), &sample()), [""; 0]);
         let mut now = sample();
         now.base.ring = "119".into();

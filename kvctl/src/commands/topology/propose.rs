@@ -2,17 +2,17 @@
 
 use super::{op_output, plan_view, wait};
 use crate::advice;
-use crate::args::{Apply, Propose};
+use crate::args::{ApplyOptions, ProposeOptions};
 use crate::change::Change;
 use crate::commands::cluster::op_calls;
-use crate::commands::cluster::op_view::MADE_UP;
+use crate::commands::cluster::op_view::GENERATED_NAME_PREFIX;
 use crate::config::Settings;
-use crate::confirm::{Question, confirm, or_refuse};
-use crate::connection::{Connection, Kind};
+use crate::confirm::{Question, confirm, require_confirmable};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
-use crate::plan_file::{Kept, Plan};
+use crate::plan_file::{Plan, SavedPlan};
 use proto::env::filled;
 use proto::format::hex;
 use proto::shell::quoted;
@@ -27,22 +27,22 @@ const BY_BYTES_MAX: usize = 64;
 pub(crate) async fn propose(
     settings: &Settings,
     connection: &Connection,
-    wanted: Vec<Wanted>,
-    propose: Propose,
+    requested: Vec<Wanted>,
+    propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    let Propose { from, apply } = propose;
-    let kept = from.as_deref().map(Kept::read).transpose()?;
-    change(settings, connection, wanted, kept, apply, None).await
+    let ProposeOptions { from, apply } = propose;
+    let saved = from.as_deref().map(SavedPlan::read).transpose()?;
+    plan_and_apply(settings, connection, requested, saved, apply, None).await
 }
 
 /// Plans and applies changes like [`propose`], with an optional saved plan whose changes come first
 /// and an optional per-node transfer rate limit.
-pub(crate) async fn change(
+pub(crate) async fn plan_and_apply(
     settings: &Settings,
     connection: &Connection,
-    wanted: Vec<Wanted>,
-    kept: Option<Kept>,
-    apply: Apply,
+    requested: Vec<Wanted>,
+    saved: Option<SavedPlan>,
+    apply: ApplyOptions,
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
     if let Some(done) = attach(settings, connection, &apply).await? {
@@ -50,13 +50,13 @@ pub(crate) async fn change(
     }
     let view = connection.view().await?;
     let mut changes = Vec::new();
-    if let Some(kept) = &kept {
-        kept.check_cluster(&view)?;
-        changes = kept.plan.wire_changes()?;
+    if let Some(saved) = &saved {
+        saved.check_cluster(&view)?;
+        changes = saved.plan.wire_changes()?;
     }
-    changes.extend(wanted.into_iter().map(|change| v1::Change { change: Some(change) }));
-    let plan = make(connection, changes).await?;
-    decide(settings, connection, &view, &plan, &apply, throttle).await
+    changes.extend(requested.into_iter().map(|change| v1::Change { change: Some(change) }));
+    let plan = create_plan(connection, changes).await?;
+    review_and_apply(settings, connection, &view, &plan, &apply, throttle).await
 }
 
 /// Waits for the operation named by `--op-id`, if it exists. Otherwise a repeated command would
@@ -64,7 +64,7 @@ pub(crate) async fn change(
 pub(crate) async fn attach(
     settings: &Settings,
     connection: &Connection,
-    apply: &Apply,
+    apply: &ApplyOptions,
 ) -> Result<Option<Exit>, Failure> {
     let Some(name) = apply.op_id.as_deref().filter(|_| !apply.dry_run) else {
         return Ok(None);
@@ -78,32 +78,32 @@ pub(crate) async fn attach(
 }
 
 /// Asks the cluster to create a plan for the changes.
-pub(crate) async fn make(
+pub(crate) async fn create_plan(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
     let request = MakePlanRequest { changes };
-    let plan = connection.call("creating a plan", Kind::Read, |_| request.clone()).await?;
-    Plan::of_wire(&plan)
+    let plan = connection.call("creating a plan", RetryPolicy::Read, |_| request.clone()).await?;
+    Plan::from_wire(&plan)
 }
 
 /// Shows a plan and applies it if the user confirms.
-pub(crate) async fn decide(
+pub(crate) async fn review_and_apply(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
     plan: &Plan,
-    apply: &Apply,
+    apply: &ApplyOptions,
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
     if apply.dry_run || plan.lines.is_empty() {
         plan_view::print(settings, &plan_view::envelope(view, plan), &view.name)?;
         return Ok(Exit::Ok);
     }
-    agree(settings, &view.name, plan, apply).await?;
+    confirm_plan(settings, &view.name, plan, apply).await?;
     let op = send(connection, plan, apply).await?;
     if let Some(rate) = throttle {
-        bound(settings, connection, &op, rate).await;
+        set_throttle(settings, connection, &op, rate).await;
     }
     let id = op.id.clone();
     let exit = finish(settings, connection, view, op, apply).await?;
@@ -116,31 +116,31 @@ pub(crate) async fn decide(
 
 /// Shows the plan and succeeds only if the user confirms it and has forced every failing safety
 /// check by name.
-async fn agree(
+async fn confirm_plan(
     settings: &Settings,
     cluster: &str,
     plan: &Plan,
-    apply: &Apply,
+    apply: &ApplyOptions,
 ) -> Result<(), Failure> {
     let will_ask = !settings.yes && !settings.unattended;
     // In JSON mode the plan is included in the error, which must remain the only line on stderr.
     if will_ask || !(settings.quiet || settings.format.is_json()) {
-        let text = plan_view::text(settings, plan, cluster, settings.stderr);
+        let text = plan_view::render(settings, plan, cluster, settings.stderr);
         let _ = write!(io::stderr(), "{text}");
     }
     let as_json = || serde_json::to_value(plan).unwrap_or_default();
-    or_refuse(settings, &format!("changing cluster {cluster}"))
-        .and_then(|()| forced(plan, apply))
+    require_confirmable(settings, &format!("changing cluster {cluster}"))
+        .and_then(|()| check_forced(plan, apply))
         .map_err(|failure| failure.field("plan", as_json()))?;
     let question = Question {
-        what: format!("changing cluster {cluster}"),
+        action: format!("changing cluster {cluster}"),
         details: Vec::new(),
-        ask: format!("Apply to {cluster}?"),
+        prompt: format!("Apply to {cluster}?"),
     };
     confirm(settings, question).await
 }
 
-fn forced(plan: &Plan, apply: &Apply) -> Result<(), Failure> {
+fn check_forced(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failure> {
     let missing: Vec<&str> = plan
         .forces
         .iter()
@@ -154,25 +154,26 @@ fn forced(plan: &Plan, apply: &Apply) -> Result<(), Failure> {
     let what = format!("the plan fails these safety checks: {missing}");
     Err(Failure::new(Exit::Refused, "PLAN_REFUSED", what)
         .state("nothing was changed")
-        .advice(advice::again(&format!("--force={missing}")))
+        .advice(advice::rerun_with(&format!("--force={missing}")))
         .field("force", missing.into()))
 }
 
 /// Applies a plan. The operation always has a name, so that the request can be retried safely after
 /// a lost connection.
-async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op, Failure> {
+async fn send(connection: &Connection, plan: &Plan, apply: &ApplyOptions) -> Result<Op, Failure> {
     let op_id = match &apply.op_id {
         Some(name) => name.clone(),
-        None => a_name()?,
+        None => generate_op_name()?,
     };
     let request = ApplyPlanRequest {
         changes: plan.wire_changes()?,
         digest: plan.digest_bytes()?.into(),
         op_id: op_id.clone(),
-        by: who(),
+        by: requester(),
         force: apply.force.clone(),
     };
-    let applied = connection.call("applying the plan", Kind::Write, |_| request.clone()).await;
+    let applied =
+        connection.call("applying the plan", RetryPolicy::Write, |_| request.clone()).await;
     match applied {
         Ok(op) => Ok(op),
         // Check this first: if one node applied the plan without responding, the next node reports
@@ -181,21 +182,21 @@ async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op,
             .state("the cluster may have applied the plan, but did not confirm it")
             .advice(format!("kvctl ops show {}", quoted(&op_id)))),
         Err(failure) if failure.code() == "PLAN_STALE" => {
-            Err(stale(connection, plan, failure).await)
+            Err(explain_stale_plan(connection, plan, failure).await)
         }
         Err(failure) => Err(failure),
     }
 }
 
 /// Extends the error for a stale plan with the differences from a newly created plan.
-async fn stale(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
+async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
     let failure =
         failure.state("nothing was changed").advice("review the differences and create a new plan");
-    let anew = match plan.wire_changes() {
-        Ok(changes) => make(connection, changes).await,
+    let new_plan = match plan.wire_changes() {
+        Ok(changes) => create_plan(connection, changes).await,
         Err(unknown) => Err(unknown),
     };
-    let lines = match anew {
+    let lines = match new_plan {
         Ok(now) if now.digest == plan.digest => {
             vec!["a new plan would be identical; the conflict no longer exists".to_owned()]
         }
@@ -207,8 +208,10 @@ async fn stale(connection: &Connection, plan: &Plan, failure: Failure) -> Failur
 
 /// Limits each node's inbound transfer rate. If that fails, the operation and the command both
 /// continue.
-async fn bound(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
-    if let Err(failure) = op_calls::ask(connection, OpsAction::Throttle, &op.id, Some(rate)).await {
+async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
+    if let Err(failure) =
+        op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await
+    {
         note(settings, &format!("warning: {} is running without the rate limit: {failure}", op.id));
     }
 }
@@ -219,7 +222,7 @@ async fn finish(
     connection: &Connection,
     view: &ClusterView,
     op: Op,
-    apply: &Apply,
+    apply: &ApplyOptions,
 ) -> Result<Exit, Failure> {
     if apply.no_wait {
         note(settings, &format!("to wait for it: kvctl ops wait {}", op.id));
@@ -227,22 +230,22 @@ async fn finish(
     }
     let ended = wait::follow(settings, connection, op, apply.stall_timeout).await?;
     op_output::print_one(settings, view, &ended)?;
-    Ok(exit_of(&ended))
+    Ok(exit_code(&ended))
 }
 
 /// Returns the exit code for a command that waited for an operation.
-pub(crate) fn exit_of(ended: &Op) -> Exit {
-    if ended.state() == OpState::Cancelled { Exit::No } else { Exit::Ok }
+pub(crate) fn exit_code(ended: &Op) -> Exit {
+    if ended.state() == OpState::Cancelled { Exit::NegativeResult } else { Exit::Ok }
 }
 
-fn a_name() -> Result<String, Failure> {
+fn generate_op_name() -> Result<String, Failure> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(|error| Failure::internal(error.to_string()))?;
-    Ok(format!("{MADE_UP}{}", hex(&random)))
+    Ok(format!("{GENERATED_NAME_PREFIX}{}", hex(&random)))
 }
 
 /// Returns `user@host` for the cluster's audit log.
-fn who() -> String {
+fn requester() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());
     let host = proto::env::hostname().or_else(|| env("HOSTNAME"));
@@ -259,23 +262,23 @@ mod tests {
     use crate::plan_file::tests::sample;
 
     #[test]
-    fn a_check_is_lifted_only_by_its_name() {
-        let apply = |force: &[&str]| Apply {
+    fn safety_check_is_overridden_only_by_name() {
+        let apply = |force: &[&str]| ApplyOptions {
             dry_run: false,
             force: force.iter().map(|check| (*check).to_owned()).collect(),
             op_id: None,
             no_wait: false,
             stall_timeout: std::time::Duration::ZERO,
         };
-        assert_eq!(forced(&sample(), &apply(&[])).unwrap_err().exit, Exit::Refused);
-        assert!(forced(&sample(), &apply(&["disk"])).is_err());
-        assert!(forced(&sample(), &apply(&["disk", "data-loss"])).is_ok());
+        assert_eq!(check_forced(&sample(), &apply(&[])).unwrap_err().exit, Exit::Refused);
+        assert!(check_forced(&sample(), &apply(&["disk"])).is_err());
+        assert!(check_forced(&sample(), &apply(&["disk", "data-loss"])).is_ok());
     }
 
     #[test]
-    fn who_asks_has_a_name_that_the_cluster_takes() {
-        let by = who();
+    fn requester_name_fits_the_cluster_limit() {
+        let by = requester();
         assert!(by.contains('@') && by.len() <= BY_BYTES_MAX, "{by}");
-        assert_ne!(a_name().unwrap(), a_name().unwrap());
+        assert_ne!(generate_op_name().unwrap(), generate_op_name().unwrap());
     }
 }

@@ -2,16 +2,16 @@
 
 use super::{explain, propose};
 use crate::args::format::Format;
-use crate::args::{Others, Propose, Quorum, QuorumFlags};
+use crate::args::{ProposeOptions, Quorum, QuorumFlags, QuorumOverrides};
 use crate::commands::cluster::safety;
-use crate::commands::cluster::safety::{Meaning, asked};
+use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, Answer, Envelope};
+use crate::output::{self, CommandResult, Envelope};
 use crate::printable::printable;
 use proto::format::counted;
 use proto::v1::change::Change as Wanted;
@@ -21,16 +21,16 @@ use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Show {
+pub(crate) struct QuorumShowOutput {
     keyspace: String,
-    now: Meaning,
+    now: QuorumGuarantees,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct WhatIf {
+pub(crate) struct QuorumWhatIfOutput {
     keyspace: String,
-    now: Meaning,
-    then: Meaning,
+    now: QuorumGuarantees,
+    then: QuorumGuarantees,
 }
 
 pub(crate) async fn run(
@@ -40,7 +40,7 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     match command {
         Quorum::Show => show(settings, connection).await,
-        Quorum::Explain { what: Others { n, r, w, mode } } => {
+        Quorum::Explain { what: QuorumOverrides { n, r, w, mode } } => {
             explain::run(settings, connection, QuorumFlags { n, r, w, mode }).await
         }
         Quorum::Set { what, propose } => set(settings, connection, what, propose).await,
@@ -50,13 +50,16 @@ pub(crate) async fn run(
 
 async fn show(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let keyspace = &settings.keyspace;
-    let (view, reply) = asked(connection, keyspace, QuorumFlags::default()).await?;
+    let (view, reply) = fetch_with_view(connection, keyspace, QuorumFlags::default()).await?;
     let now = reply.now.unwrap_or_default();
-    let data = Show { keyspace: keyspace.clone(), now: Meaning::of(&now, reply.partitions) };
+    let data = QuorumShowOutput {
+        keyspace: keyspace.clone(),
+        now: QuorumGuarantees::from_proto(&now, reply.partitions),
+    };
     let mut table = table();
     table.row(row(keyspace, &now, reply.partitions));
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.quorum.show/v1", &view, data),
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.quorum.show/v1", &view, data),
         heading: String::new(),
         table,
         names: vec![keyspace.clone()],
@@ -71,25 +74,25 @@ async fn what_if(
     flags: QuorumFlags,
 ) -> Result<Exit, Failure> {
     let keyspace = &settings.keyspace;
-    let (view, reply) = asked(connection, keyspace, flags).await?;
+    let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
     let partitions = reply.partitions;
     let (now, then) = (reply.now.unwrap_or_default(), reply.then.unwrap_or_default());
     if matches!(settings.format, Format::Table | Format::Wide | Format::Raw) {
-        let said = printable(&compared(settings, &now, &then, partitions));
-        let fits = settings.stdout.columns.is_none_or(|columns| said.width() <= columns);
-        let said = if fits { said } else { said.replace(PART, "\n  ") };
-        return output::write(format!("{said}\n").as_bytes()).map(|()| Exit::Ok);
+        let line = printable(&compare(settings, &now, &then, partitions));
+        let fits = settings.stdout.columns.is_none_or(|columns| line.width() <= columns);
+        let line = if fits { line } else { line.replace(PART_SEPARATOR, "\n  ") };
+        return output::write(format!("{line}\n").as_bytes()).map(|()| Exit::Ok);
     }
-    let data = WhatIf {
+    let data = QuorumWhatIfOutput {
         keyspace: keyspace.clone(),
-        now: Meaning::of(&now, partitions),
-        then: Meaning::of(&then, partitions),
+        now: QuorumGuarantees::from_proto(&now, partitions),
+        then: QuorumGuarantees::from_proto(&then, partitions),
     };
     let mut table = table();
     table.row(row("now", &now, partitions));
     table.row(row("then", &then, partitions));
-    let answer = Answer {
-        envelope: &Envelope::of_view("kvctl.quorum.what_if/v1", &view, data),
+    let answer = CommandResult {
+        envelope: &Envelope::from_view("kvctl.quorum.what_if/v1", &view, data),
         heading: String::new(),
         table,
         names: vec![keyspace.clone()],
@@ -102,18 +105,18 @@ async fn set(
     settings: &Settings,
     connection: &Connection,
     QuorumFlags { n, r, w, mode }: QuorumFlags,
-    propose: Propose,
+    propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    let mode = mode.map(|mode| safety::mode_of(mode).into());
+    let mode = mode.map(|mode| safety::wire_mode(mode).into());
     let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode };
     propose::propose(settings, connection, vec![Wanted::SetKeyspace(set)], propose).await
 }
 
 /// Separator between the parts of a comparison.
-const PART: &str = "   ";
+const PART_SEPARATOR: &str = "   ";
 
 /// Describes the differences between two quorum settings on one line.
-fn compared(
+fn compare(
     settings: &Settings,
     now: &QuorumMeaning,
     then: &QuorumMeaning,
@@ -122,23 +125,23 @@ fn compared(
     let arrow = if settings.ascii { "->" } else { "→" };
     let share = |failing: u32| format!("{failing}/{partitions}");
     let nodes = |count: u32| format!("{} down", counted(count.into(), "node"));
-    let reads = match (reads(now), reads(then)) {
+    let reads = match (read_guarantee(now), read_guarantee(then)) {
         (was, is) if was == is => format!("reads {is}"),
         (was, is) => format!("reads {was} {arrow} {is}"),
     };
     let parts = [
-        format!("{} {arrow} {}", quorum(now, then), quorum(then, now)),
+        format!("{} {arrow} {}", format_quorum(now, then), format_quorum(then, now)),
         format!("gets failing now {} {arrow} {}", share(now.gets_fail), share(then.gets_fail)),
         format!("puts failing now {} {arrow} {}", share(now.puts_fail), share(then.puts_fail)),
         format!("gets survive {} {arrow} {}", now.gets_survive, nodes(then.gets_survive)),
         format!("puts survive {} {arrow} {}", now.puts_survive, nodes(then.puts_survive)),
         reads,
     ];
-    parts.join(PART)
+    parts.join(PART_SEPARATOR)
 }
 
 /// Describes whether a get is guaranteed to see the last acknowledged put.
-fn reads(meaning: &QuorumMeaning) -> &'static str {
+fn read_guarantee(meaning: &QuorumMeaning) -> &'static str {
     match meaning.mode() {
         _ if meaning.overlaps => "see the last write",
         Mode::Strict => "may miss the last write (R+W is at most N)",
@@ -149,7 +152,7 @@ fn reads(meaning: &QuorumMeaning) -> &'static str {
 
 /// Formats the settings that differ from `other`, such as `W3 strict`, or all of them if none
 /// differs.
-fn quorum(one: &QuorumMeaning, other: &QuorumMeaning) -> String {
+fn format_quorum(one: &QuorumMeaning, other: &QuorumMeaning) -> String {
     let numbers = [('N', one.n, other.n), ('R', one.r, other.r), ('W', one.w, other.w)];
     let same = numbers.iter().all(|(_, one, other)| one == other);
     let shown = numbers.iter().filter(|(_, one, other)| same || one != other);
@@ -171,13 +174,13 @@ fn table() -> Table {
         "PUTS SURVIVE",
         "READS",
     ])
-    .sparing(&["READS", "MODE"])
+    .with_optional_columns(&["READS", "MODE"])
 }
 
 fn row(name: &str, meaning: &QuorumMeaning, partitions: u32) -> Vec<Cell> {
     let failing = |count: u32| match count {
         0 => Cell::from(format!("0/{partitions}")),
-        count => Cell::toned(format!("{count}/{partitions}"), Tone::Alarm),
+        count => Cell::with_tone(format!("{count}/{partitions}"), Tone::Alarm),
     };
     vec![
         name.into(),
@@ -189,18 +192,18 @@ fn row(name: &str, meaning: &QuorumMeaning, partitions: u32) -> Vec<Cell> {
         failing(meaning.puts_fail),
         meaning.gets_survive.to_string().into(),
         meaning.puts_survive.to_string().into(),
-        reads(meaning).into(),
+        read_guarantee(meaning).into(),
     ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
 
     #[test]
-    fn only_what_differs_is_named_and_everything_is_compared() {
-        let flags = Global { ascii: true, ..Global::default() };
+    fn comparison_names_changed_settings_and_covers_all_effects() {
+        let flags = GlobalArgs { ascii: true, ..GlobalArgs::default() };
         let settings = Settings::resolve(&flags, &|_| None).unwrap();
         let mode = Mode::Strict as i32;
         let (n, r) = (3, 2);
@@ -208,21 +211,21 @@ mod tests {
             QuorumMeaning { n, r, w: 3, mode, puts_fail: 32, overlaps: true, ..Default::default() };
         let then = QuorumMeaning { w: 2, puts_fail: 0, puts_survive: 1, ..now };
         assert_eq!(
-            compared(&settings, &now, &then, 128),
+            compare(&settings, &now, &then, 128),
             "W3 strict -> W2 strict   gets failing now 0/128 -> 0/128   puts failing now 32/128 -> 0/128   \
              gets survive 0 -> 0 nodes down   puts survive 0 -> 1 node down   reads see the last write"
         );
         let sloppy = QuorumMeaning { mode: Mode::Sloppy as i32, overlaps: false, ..then };
         assert!(
-            compared(&settings, &now, &sloppy, 128)
+            compare(&settings, &now, &sloppy, 128)
                 .ends_with("reads see the last write -> may miss the last write (sloppy)")
         );
-        assert_eq!(quorum(&now, &now), "N3 R2 W3 strict");
+        assert_eq!(format_quorum(&now, &now), "N3 R2 W3 strict");
     }
 
     #[test]
     fn linearizable_reads_see_the_last_write() {
         let meaning = QuorumMeaning { mode: Mode::Linearizable as i32, ..Default::default() };
-        assert_eq!(reads(&meaning), "see the last write");
+        assert_eq!(read_guarantee(&meaning), "see the last write");
     }
 }

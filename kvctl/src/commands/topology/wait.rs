@@ -1,7 +1,7 @@
 //! Waits for an operation and shows its progress. The operation continues in the cluster if the
 //! wait ends early.
 
-use crate::commands::cluster::op_view::StuckJson;
+use crate::commands::cluster::op_view::StallJson;
 use crate::commands::cluster::{op_calls, op_view};
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -33,45 +33,47 @@ pub(crate) async fn follow(
         return Ok(op);
     }
     let again = format!("kvctl ops wait {}", op.id);
-    settings.parting.set(format!("{} is still running; to wait for it again: {again}", op.id));
-    let mut shown = Shown::new(settings, &op);
+    settings
+        .interrupt_notice
+        .set(format!("{} is still running; to wait for it again: {again}", op.id));
+    let mut display = WaitDisplay::new(settings, &op);
     let mut poller = Poller::new(settings.wait_timeout);
-    let mut stall = Stall::new(&op);
+    let mut stall = StallTimer::new(&op);
     while !is_over(&op) {
-        shown.show(settings, &op);
-        if stall.lasts(&op) >= stall_timeout {
-            return Err(stalled(settings, &op, stall_timeout));
+        display.show(settings, &op);
+        if stall.stalled_for(&op) >= stall_timeout {
+            return Err(stall_error(settings, &op, stall_timeout));
         }
         if !poller.pause().await {
-            return Err(timed_out(settings, &op));
+            return Err(timeout_error(settings, &op));
         }
-        let answer = op_calls::one(connection, &op.id).await;
-        let answer = poller.bear(connection, answer).await;
-        if let Some(now) = answer.map_err(|failure| detached(failure, &op))? {
+        let answer = op_calls::get(connection, &op.id).await;
+        let answer = poller.tolerate(connection, answer).await;
+        if let Some(now) = answer.map_err(|failure| with_wait_advice(failure, &op))? {
             op = now;
         }
     }
-    shown.end();
+    display.end();
     Ok(op)
 }
 
 /// Tracks how long an operation has gone without progress.
-struct Stall {
-    mark: Mark,
+struct StallTimer {
+    snapshot: ProgressSnapshot,
     since: Instant,
 }
 
 /// A snapshot of the counters that change whenever an operation makes progress, even by a single
 /// page.
 #[derive(PartialEq)]
-struct Mark {
+struct ProgressSnapshot {
     state: i32,
     counts: [u64; 5],
     progress: f64,
 }
 
-impl Mark {
-    fn of(op: &Op) -> Self {
+impl ProgressSnapshot {
+    fn from_op(op: &Op) -> Self {
         let moving = || op.pairs.iter().flat_map(|pair| &pair.moving);
         Self {
             state: op.state,
@@ -88,31 +90,31 @@ impl Mark {
     }
 }
 
-impl Stall {
+impl StallTimer {
     fn new(op: &Op) -> Self {
-        Self { mark: Mark::of(op), since: Instant::now() }
+        Self { snapshot: ProgressSnapshot::from_op(op), since: Instant::now() }
     }
 
-    fn lasts(&mut self, op: &Op) -> Duration {
-        let mark = Mark::of(op);
-        if mark != self.mark {
-            *self = Self { mark, since: Instant::now() };
+    fn stalled_for(&mut self, op: &Op) -> Duration {
+        let mark = ProgressSnapshot::from_op(op);
+        if mark != self.snapshot {
+            *self = Self { snapshot: mark, since: Instant::now() };
         }
         self.since.elapsed()
     }
 }
 
 /// The progress display for a wait.
-enum Shown {
+enum WaitDisplay {
     Bar(ProgressBar),
     Lines(LineThrottle),
-    Nothing,
+    Hidden,
 }
 
-impl Shown {
+impl WaitDisplay {
     fn new(settings: &Settings, op: &Op) -> Self {
         if settings.quiet {
-            return Self::Nothing;
+            return Self::Hidden;
         }
         if io::stderr().is_terminal() {
             return Self::Bar(bar(settings, &op.id));
@@ -122,7 +124,7 @@ impl Shown {
             &format!("{} is in progress; to wait for it from elsewhere: kvctl ops wait {0}", op.id),
         );
         if op.state() == OpState::Paused {
-            note(settings, &op_view::paused(op));
+            note(settings, &op_view::paused_message(op));
         }
         Self::Lines(LineThrottle::new())
     }
@@ -132,16 +134,16 @@ impl Shown {
             Self::Bar(bar) => {
                 bar.set_position(op_view::progress_percent(op));
                 bar.set_message(printable(&message(settings, op)));
-                bar.set_prefix(printable(&below(settings, op)));
+                bar.set_prefix(printable(&detail_line(settings, op)));
                 bar.tick();
             }
-            Self::Lines(pace) => {
-                if pace.due(op_view::progress_percent(op)) {
-                    let line = printable(&op_view::line(op));
+            Self::Lines(throttle) => {
+                if throttle.should_print(op_view::progress_percent(op)) {
+                    let line = printable(&op_view::progress_line(op));
                     let _ = writeln!(io::stderr(), "{} {line}", time_of_day(now_ms()));
                 }
             }
-            Self::Nothing => {}
+            Self::Hidden => {}
         }
     }
 
@@ -152,7 +154,7 @@ impl Shown {
     }
 }
 
-impl Drop for Shown {
+impl Drop for WaitDisplay {
     /// Clears the bar so that later output does not overwrite it.
     fn drop(&mut self) {
         self.end();
@@ -172,23 +174,27 @@ fn bar(settings: &Settings, id: &str) -> ProgressBar {
 
 fn message(settings: &Settings, op: &Op) -> String {
     let sign = if settings.ascii { "!" } else { "▲" };
-    let amounts = op_view::amounts(op);
+    let amounts = op_view::progress_details(op);
     match op.stuck.first() {
-        _ if op.state() == OpState::Paused => format!("{amounts}  {sign} {}", op_view::paused(op)),
+        _ if op.state() == OpState::Paused => {
+            format!("{amounts}  {sign} {}", op_view::paused_message(op))
+        }
         None => amounts,
         Some(first) => {
-            let (count, words) = (stuck_count(op), op_view::stuck_words(settings, first, now_ms()));
+            let (count, words) =
+                (stuck_count(op), op_view::describe_stall(settings, first, now_ms()));
             format!("{amounts}  {sign} {count} stuck: {words}")
         }
     }
 }
 
 /// Formats the line under the progress bar, with the active transfers and the effect of Ctrl-C.
-fn below(settings: &Settings, op: &Op) -> String {
+fn detail_line(settings: &Settings, op: &Op) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let moves = op.pairs.iter().flat_map(|pair| {
-        let words =
-            |moving| format!("{}{arrow}{} {}", pair.from, pair.to, op_view::moving_words(moving));
+        let words = |moving| {
+            format!("{}{arrow}{} {}", pair.from, pair.to, op_view::describe_transfer(moving))
+        };
         pair.moving.iter().map(words)
     });
     let mut parts: Vec<String> = moves.take(MOVES_SHOWN).collect();
@@ -196,25 +202,28 @@ fn below(settings: &Settings, op: &Op) -> String {
     parts.join("   ")
 }
 
-fn timed_out(settings: &Settings, op: &Op) -> Failure {
+fn timeout_error(settings: &Settings, op: &Op) -> Failure {
     let limit = settings.wait_timeout.unwrap_or_default();
     let what = format!("{} did not finish within {}", op.id, duration::format(limit));
-    detached(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::line(op)), op)
+    with_wait_advice(
+        Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::progress_line(op)),
+        op,
+    )
 }
 
-fn stalled(settings: &Settings, op: &Op, limit: Duration) -> Failure {
+fn stall_error(settings: &Settings, op: &Op, limit: Duration) -> Failure {
     let what = format!("{} has made no progress for {}", op.id, duration::format(limit));
-    let stuck: Vec<StuckJson> = op.stuck.iter().map(StuckJson::of).collect();
-    let obstacles = op_view::obstacles(settings, op, now_ms());
+    let stuck: Vec<StallJson> = op.stuck.iter().map(StallJson::from_proto).collect();
+    let obstacles = op_view::stall_reasons(settings, op, now_ms());
     let failure = Failure::new(Exit::TimedOut, "WAIT_STALLED", what)
         .field("stuck", serde_json::to_value(stuck).unwrap_or_default())
         .field("obstacles", obstacles.clone().into())
         .lines(obstacles);
-    detached(failure, op)
+    with_wait_advice(failure, op)
 }
 
 /// Adds context to the error for a wait that ended before the operation did.
-fn detached(failure: Failure, op: &Op) -> Failure {
+fn with_wait_advice(failure: Failure, op: &Op) -> Failure {
     failure
         .state("the operation continues in the cluster")
         .advice(format!("kvctl ops wait {0}\nkvctl ops show {0}", op.id))
@@ -227,7 +236,7 @@ mod tests {
     use proto::v1::{MovePair, Moving};
 
     #[test]
-    fn a_page_of_one_copy_is_progress_and_an_estimate_is_not() {
+    fn copied_page_counts_as_progress_but_new_estimate_does_not() {
         let moving = |bytes_done| Op {
             pairs: vec![MovePair {
                 moving: vec![Moving { bytes_done, ..Default::default() }],
@@ -235,9 +244,11 @@ mod tests {
             }],
             ..Default::default()
         };
-        let mut stall = Stall::new(&moving(1));
+        let mut stall = StallTimer::new(&moving(1));
         std::thread::sleep(Duration::from_millis(20));
-        assert!(stall.lasts(&Op { eta_ms: 5, bytes_total: 9, ..moving(1) }).as_millis() >= 20);
-        assert!(stall.lasts(&moving(2)).as_millis() < 20);
+        assert!(
+            stall.stalled_for(&Op { eta_ms: 5, bytes_total: 9, ..moving(1) }).as_millis() >= 20
+        );
+        assert!(stall.stalled_for(&moving(2)).as_millis() < 20);
     }
 }

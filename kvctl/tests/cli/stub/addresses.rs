@@ -7,8 +7,8 @@ use tokio::net::TcpSocket;
 
 /// Returns an address that refuses connections. This process holds the port, so nothing else can
 /// listen on it.
-pub(crate) fn nowhere() -> &'static str {
-    static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(held_port);
+pub(crate) fn closed_address() -> &'static str {
+    static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(reserve_port);
     &PORT.1
 }
 
@@ -16,19 +16,19 @@ pub(crate) fn nowhere() -> &'static str {
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// Returns the address of a server that starts an HTTP/2 connection and then never responds.
-pub(crate) fn says_nothing() -> String {
-    speaks_first(|_| std::thread::sleep(Duration::from_secs(60)))
+pub(crate) fn unresponsive_server() -> String {
+    http2_server(|_| std::thread::sleep(Duration::from_secs(60)))
 }
 
 /// Returns the address of a server that starts an HTTP/2 connection and closes it on the first
 /// request.
-pub(crate) fn hangs_up() -> String {
-    speaks_first(|mut stream| {
+pub(crate) fn disconnecting_server() -> String {
+    http2_server(|mut stream| {
         // Read the client preface and the start of the request.
-        let mut heard = 0;
+        let mut received = 0;
         while let Ok(read @ 1..) = stream.read(&mut [0; 1024]) {
-            heard += read;
-            if heard > 100 {
+            received += read;
+            if received > 100 {
                 break;
             }
         }
@@ -38,7 +38,7 @@ pub(crate) fn hangs_up() -> String {
 
 /// Returns the address of a server that sends `reply` to every client, and then closes the
 /// connection unless `reply` is empty.
-pub(crate) fn says(words: &'static [u8]) -> String {
+pub(crate) fn fixed_reply_server(reply: &'static [u8]) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -47,14 +47,14 @@ pub(crate) fn says(words: &'static [u8]) -> String {
             // Read first, because closing with unread data would reset the connection and discard
             // the reply.
             let _ = stream.read(&mut [0; 1024]);
-            let _ = stream.write_all(words);
-            held.extend(words.is_empty().then_some(stream));
+            let _ = stream.write_all(reply);
+            held.extend(reply.is_empty().then_some(stream));
         }
     });
     address
 }
 
-fn speaks_first(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 'static) -> String {
+fn http2_server(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 'static) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -70,7 +70,7 @@ fn speaks_first(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 
 
 /// Reserves a port and returns it with its address. Connections are refused until a node listens on
 /// it.
-pub(crate) fn held_port() -> (TcpSocket, String) {
+pub(crate) fn reserve_port() -> (TcpSocket, String) {
     let port = TcpSocket::new_v4().unwrap();
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = port.local_addr().unwrap().to_string();

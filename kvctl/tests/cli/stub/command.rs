@@ -24,26 +24,30 @@ pub(crate) fn run(endpoint: &str, args: &[&str]) -> Output {
 }
 
 /// A running kvctl process whose stderr is read incrementally.
-pub(crate) struct Going {
+pub(crate) struct RunningCommand {
     child: Child,
     stderr: BufReader<ChildStderr>,
-    said: Vec<u8>,
+    captured: Vec<u8>,
 }
 
-impl Going {
+impl RunningCommand {
     pub(crate) fn start(mut command: Command) -> Self {
         let mut child = command.spawn().unwrap();
         let stderr = BufReader::new(child.stderr.take().unwrap());
-        Self { child, stderr, said: Vec::new() }
+        Self { child, stderr, captured: Vec::new() }
     }
 
     /// Waits until the process prints a line containing `words` on stderr.
-    pub(crate) fn says(&mut self, words: &str) {
+    pub(crate) fn wait_for_line(&mut self, words: &str) {
         loop {
-            let before = self.said.len();
-            let read = self.stderr.read_until(b'\n', &mut self.said).unwrap();
-            assert!(read > 0, "the process exited without printing {words:?}: {}", text(&self.said));
-            if text(&self.said[before..]).contains(words) {
+            let before = self.captured.len();
+            let read = self.stderr.read_until(b'\n', &mut self.captured).unwrap();
+            assert!(
+                read > 0,
+                "the process exited without printing {words:?}: {}",
+                text(&self.captured)
+            );
+            if text(&self.captured[before..]).contains(words) {
                 return;
             }
         }
@@ -54,9 +58,9 @@ impl Going {
     }
 
     /// Waits for the process to exit and returns its output.
-    pub(crate) fn ended(mut self) -> Output {
-        self.stderr.read_to_end(&mut self.said).unwrap();
-        Output { stderr: self.said, ..self.child.wait_with_output().unwrap() }
+    pub(crate) fn wait(mut self) -> Output {
+        self.stderr.read_to_end(&mut self.captured).unwrap();
+        Output { stderr: self.captured, ..self.child.wait_with_output().unwrap() }
     }
 }
 
@@ -69,14 +73,14 @@ pub(crate) fn run_with_stdin(endpoint: &str, args: &[&str], stdin: &[u8]) -> Out
 }
 
 #[track_caller]
-pub(crate) fn exits(output: &Output, code: i32) {
+pub(crate) fn assert_exit(output: &Output, code: i32) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "stderr: {stderr}");
 }
 
 #[track_caller]
-pub(crate) fn fails(output: &Output, code: i32) {
-    exits(output, code);
+pub(crate) fn assert_failure(output: &Output, code: i32) {
+    assert_exit(output, code);
     assert!(output.stdout.is_empty(), "a failed command must print nothing on stdout");
     assert!(!output.stderr.is_empty(), "a failed command must print an error");
 }

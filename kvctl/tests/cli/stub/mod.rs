@@ -6,7 +6,7 @@ mod plans;
 
 pub(crate) use addresses::*;
 pub(crate) use command::*;
-use plans::Plans;
+use plans::StubState;
 use proto::v1::admin_server::{Admin, AdminServer};
 use proto::v1::kv_server::{Kv, KvServer};
 use proto::v1::*;
@@ -16,21 +16,21 @@ use tokio::net::TcpSocket;
 use tonic::{Request, Response, Status};
 
 /// A stub node that runs for the duration of a test.
-pub(crate) struct Node {
+pub(crate) struct StubNode {
     pub(crate) address: String,
     /// The node's configurable behaviour and the requests that it has received.
-    pub(crate) plans: Arc<Mutex<Plans>>,
+    pub(crate) plans: Arc<Mutex<StubState>>,
     _runtime: tokio::runtime::Runtime,
 }
 
-impl Node {
+impl StubNode {
     pub(crate) fn start(cluster: u8) -> Self {
-        Self::start_at(held_port().0, cluster, None)
+        Self::start_at(reserve_port().0, cluster, None)
     }
 
     /// Starts a node that rejects every request with `code` until that setting is cleared.
     pub(crate) fn closed(code: ErrorCode) -> Self {
-        Self::start_at(held_port().0, 1, Some(code))
+        Self::start_at(reserve_port().0, 1, Some(code))
     }
 
     pub(crate) fn start_at(port: TcpSocket, cluster: u8, closed: Option<ErrorCode>) -> Self {
@@ -38,8 +38,8 @@ impl Node {
         let listener = runtime.block_on(async { port.listen(1024) }).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let incoming = tonic::transport::server::TcpIncoming::from(listener);
-        let plans = Arc::new(Mutex::new(Plans { closed, ..Plans::default() }));
-        let fake = || Fake {
+        let plans = Arc::new(Mutex::new(StubState { closed, ..StubState::default() }));
+        let fake = || StubService {
             cluster,
             address: address.clone(),
             values: Mutex::default(),
@@ -59,15 +59,15 @@ impl Node {
 /// The maximum number of siblings, as in kvd.
 pub(crate) const SIBLINGS_MAX: usize = 128;
 
-struct Fake {
+struct StubService {
     cluster: u8,
     address: String,
-    values: Mutex<State>,
-    plans: Arc<Mutex<Plans>>,
+    values: Mutex<StoredData>,
+    plans: Arc<Mutex<StubState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct StoredData {
     counter: u64,
     /// The request ID of the put that was rejected as draining.
     drained: Option<bytes::Bytes>,
@@ -76,7 +76,7 @@ struct State {
     keys: BTreeMap<Vec<u8>, Vec<Sibling>>,
 }
 
-fn refusal(code: ErrorCode, what: &str) -> Status {
+fn error_status(code: ErrorCode, what: &str) -> Status {
     proto::error::status(&ErrorDetail {
         code: code as i32,
         what: what.into(),
@@ -98,11 +98,11 @@ fn keyspace() -> Keyspace {
     }
 }
 
-impl Fake {
+impl StubService {
     /// Fails if the node is set to reject requests.
-    fn open(&self) -> Result<(), Status> {
+    fn check_open(&self) -> Result<(), Status> {
         let closed = self.plans.lock().unwrap().closed;
-        closed.map_or(Ok(()), |code| Err(refusal(code, "this node is not accepting requests")))
+        closed.map_or(Ok(()), |code| Err(error_status(code, "this node is not accepting requests")))
     }
 
     /// Returns the keyspace's settings and the number of live replicas.
@@ -118,27 +118,32 @@ impl Fake {
         context
     }
 
-    fn seen(&self, context: &[u8]) -> Result<u64, Status> {
+    fn decode_context(&self, context: &[u8]) -> Result<u64, Status> {
         match context {
             [] => Ok(0),
             [cluster, counter @ ..] if *cluster == self.cluster => {
                 Ok(u64::from_be_bytes(counter.try_into().unwrap()))
             }
-            _ => Err(refusal(ErrorCode::ContextMismatch, "the context belongs to another cluster")),
+            _ => Err(error_status(
+                ErrorCode::ContextMismatch,
+                "the context belongs to another cluster",
+            )),
         }
     }
 
-    fn covering(&self, siblings: &[Sibling]) -> Vec<u8> {
+    fn covering_context(&self, siblings: &[Sibling]) -> Vec<u8> {
         let last = siblings.iter().filter_map(|s| s.dot).map(|dot| dot.counter).max();
         last.map_or_else(Vec::new, |last| self.context(last))
     }
 
     /// Returns the context that a write replaces: the writer's own, or one that covers all current
     /// values.
-    fn replaced(&self, key: &[u8], context: bytes::Bytes, replace: bool) -> bytes::Bytes {
+    fn effective_context(&self, key: &[u8], context: bytes::Bytes, replace: bool) -> bytes::Bytes {
         let state = self.values.lock().unwrap();
         match state.keys.get(key) {
-            Some(siblings) if replace && context.is_empty() => self.covering(siblings).into(),
+            Some(siblings) if replace && context.is_empty() => {
+                self.covering_context(siblings).into()
+            }
             _ => context,
         }
     }
@@ -149,7 +154,7 @@ impl Fake {
         context: &[u8],
         value: Option<bytes::Bytes>,
     ) -> Result<WriteReply, Status> {
-        let seen = self.seen(context)?;
+        let seen = self.decode_context(context)?;
         let mut state = self.values.lock().unwrap();
         state.counter += 1;
         let counter = state.counter;
@@ -157,7 +162,10 @@ impl Fake {
         let siblings = state.keys.entry(key.to_vec()).or_default();
         let left = |sibling: &Sibling| sibling.dot.is_some_and(|dot| dot.counter > seen);
         if siblings.iter().filter(|sibling| left(sibling)).count() >= SIBLINGS_MAX {
-            return Err(refusal(ErrorCode::TooManySiblings, "the key would have too many values"));
+            return Err(error_status(
+                ErrorCode::TooManySiblings,
+                "the key would have too many values",
+            ));
         }
         siblings.retain(left);
         if let Some(value) = value {
@@ -181,14 +189,14 @@ impl Fake {
 }
 
 #[tonic::async_trait]
-impl Kv for Fake {
+impl Kv for StubService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
-        self.open()?;
+        self.check_open()?;
         let (keyspace, up) = self.quorum();
         let get = request.get_ref();
         let r = get.r.unwrap_or(keyspace.r);
         if r > up {
-            return Err(refusal(ErrorCode::QuorumUnmet, "too few replicas are up"));
+            return Err(error_status(ErrorCode::QuorumUnmet, "too few replicas are up"));
         }
         let state = self.values.lock().unwrap();
         let siblings = state.keys.get(get.key.as_ref()).cloned().unwrap_or_default();
@@ -202,7 +210,7 @@ impl Kv for Fake {
             ..Default::default()
         };
         Ok(Response::new(GetReply {
-            context: self.covering(&siblings).into(),
+            context: self.covering_context(&siblings).into(),
             siblings,
             replicas: if get.explain { (0..r).map(answer).collect() } else { Vec::new() },
             coordinator: "n1".into(),
@@ -211,36 +219,39 @@ impl Kv for Fake {
     }
 
     async fn add(&self, _: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
-        Err(refusal(ErrorCode::ArgumentInvalid, "this operation requires a linearizable keyspace"))
+        Err(error_status(
+            ErrorCode::ArgumentInvalid,
+            "this operation requires a linearizable keyspace",
+        ))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
-        self.open()?;
+        self.check_open()?;
         let put = request.into_inner();
         assert_eq!(put.request_id.len(), 16);
         self.plans.lock().unwrap().puts.push(put.clone());
         if put.w.is_some_and(|w| w > 3) {
-            return Err(refusal(ErrorCode::QuorumInvalid, "W must be at most N"));
+            return Err(error_status(ErrorCode::QuorumInvalid, "W must be at most N"));
         }
         if put.key == "draining" {
             let first = self.values.lock().unwrap().drained.replace(put.request_id.clone());
             match first {
                 Some(first) => assert_eq!(first, put.request_id),
-                None => return Err(refusal(ErrorCode::Draining, "n1 is leaving")),
+                None => return Err(error_status(ErrorCode::Draining, "n1 is leaving")),
             }
         }
         let racing_value = self.plans.lock().unwrap().racing_value.take();
         if racing_value.is_some() {
             self.write(&put.key, &[], racing_value)?;
             if put.only_if() == OnlyIf::Absent {
-                return Err(refusal(ErrorCode::ConditionFailed, "the key has a value"));
+                return Err(error_status(ErrorCode::ConditionFailed, "the key has a value"));
             }
         }
-        let context = self.replaced(&put.key, put.context, put.replace);
+        let context = self.effective_context(&put.key, put.context, put.replace);
         let reply = self.write(&put.key, &context, Some(put.value))?;
         let (keyspace, up) = self.quorum();
         match put.w.unwrap_or(keyspace.w) > up {
-            true => Err(refusal(ErrorCode::QuorumUnmet, "too few replicas stored the write")),
+            true => Err(error_status(ErrorCode::QuorumUnmet, "too few replicas stored the write")),
             false => Ok(Response::new(reply)),
         }
     }
@@ -250,7 +261,7 @@ impl Kv for Fake {
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteReply>, Status> {
         let delete = request.into_inner();
-        let context = self.replaced(&delete.key, delete.context, delete.replace);
+        let context = self.effective_context(&delete.key, delete.context, delete.replace);
         self.write(&delete.key, &context, None).map(Response::new)
     }
 
@@ -283,7 +294,7 @@ impl Kv for Fake {
         state.scans += u32::from(scan.prefix == "back/");
         let complete = scan.prefix != "away/" && (scan.prefix != "back/" || state.scans > 3);
         if scan.require_complete && !complete {
-            return Err(refusal(ErrorCode::QuorumUnmet, "n3 is down"));
+            return Err(error_status(ErrorCode::QuorumUnmet, "n3 is down"));
         }
         let mut rest = state
             .keys
@@ -295,7 +306,7 @@ impl Kv for Fake {
         let items = page.iter().map(|(key, siblings)| ScanItem {
             key: (*key).clone().into(),
             siblings: (*siblings).clone(),
-            context: self.covering(siblings).into(),
+            context: self.covering_context(siblings).into(),
         });
         Ok(Response::new(ScanReply {
             items: items.collect(),
@@ -311,7 +322,7 @@ type Watch = std::pin::Pin<
 >;
 
 #[tonic::async_trait]
-impl Admin for Fake {
+impl Admin for StubService {
     type WatchClusterStream = Watch;
 
     async fn get_cluster(
@@ -367,7 +378,7 @@ impl Admin for Fake {
     ) -> Result<Response<ClusterView>, Status> {
         let init = request.into_inner();
         if init.name == "taken" {
-            return Err(refusal(ErrorCode::ClusterExists, "n1 already belongs to a cluster"));
+            return Err(error_status(ErrorCode::ClusterExists, "n1 already belongs to a cluster"));
         }
         assert_eq!(init.members.len(), 1);
         self.get_cluster(Request::new(GetClusterRequest::default())).await
@@ -431,7 +442,9 @@ impl Admin for Fake {
     ) -> Result<Response<Keyspace>, Status> {
         let keyspace = request.into_inner().keyspace.unwrap();
         match keyspace.name.as_str() {
-            "default" => Err(refusal(ErrorCode::KeyspaceExists, "keyspace default already exists")),
+            "default" => {
+                Err(error_status(ErrorCode::KeyspaceExists, "keyspace default already exists"))
+            }
             _ => Ok(Response::new(keyspace)),
         }
     }
@@ -520,7 +533,7 @@ impl Admin for Fake {
     }
 
     async fn make_plan(&self, request: Request<MakePlanRequest>) -> Result<Response<Plan>, Status> {
-        self.plans.lock().unwrap().make(request.into_inner()).map(Response::new)
+        self.plans.lock().unwrap().make_plan(request.into_inner()).map(Response::new)
     }
 
     async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
@@ -543,9 +556,9 @@ impl Admin for Fake {
         &self,
         request: Request<GetSafetyRequest>,
     ) -> Result<Response<SafetyReply>, Status> {
-        let asked = request.into_inner();
+        let query = request.into_inner();
         let mut plans = self.plans.lock().unwrap();
-        plans.safety_asked += 1;
+        plans.safety_requests += 1;
         let safe = plans.safe;
         drop(plans);
         let now = QuorumMeaning {
@@ -558,14 +571,14 @@ impl Admin for Fake {
             ..Default::default()
         };
         let then = QuorumMeaning {
-            w: asked.w.unwrap_or(now.w),
-            r: asked.r.unwrap_or(now.r),
+            w: query.w.unwrap_or(now.w),
+            r: query.r.unwrap_or(now.r),
             puts_fail: 0,
             puts_survive: 1,
             ..now
         };
-        if asked.keyspace == "nope" {
-            return Err(refusal(ErrorCode::KeyspaceUnknown, "keyspace nope not found"));
+        if query.keyspace == "nope" {
+            return Err(error_status(ErrorCode::KeyspaceUnknown, "keyspace nope not found"));
         }
         let node = NodeSafety {
             node: "n1".into(),

@@ -1,17 +1,17 @@
 //! The stub node's simulation of plans and operations.
 
-use super::{keyspace, refusal};
+use super::{error_status, keyspace};
 use proto::v1::*;
 use tonic::Status;
 
 /// The stub node's behaviour and request history. A plan becomes stale when `ring` changes. An
 /// operation advances by one copy each time it is queried, unless it is stuck.
-pub(crate) struct Plans {
+pub(crate) struct StubState {
     pub(crate) ring: u64,
     /// Whether the ring changes after every plan is created.
-    pub(crate) restless: bool,
+    pub(crate) changes_ring_after_plan: bool,
     /// Whether plans contain no changes.
-    pub(crate) idle: bool,
+    pub(crate) has_empty_plans: bool,
     pub(crate) stuck: bool,
     /// The error code with which the node rejects all requests.
     pub(crate) closed: Option<ErrorCode>,
@@ -19,7 +19,7 @@ pub(crate) struct Plans {
     pub(crate) removed: bool,
     pub(crate) safe: bool,
     /// Number of safety requests received.
-    pub(crate) safety_asked: u32,
+    pub(crate) safety_requests: u32,
     pub(crate) requests: u32,
     /// The margin reported for keyspace "default". Older kvd versions report none.
     pub(crate) margin: Option<i32>,
@@ -36,24 +36,24 @@ pub(crate) struct Plans {
     pub(crate) events: Vec<NodeEvents>,
     /// The nodes in the view other than the stub node itself.
     pub(crate) others: Vec<NodeView>,
-    pub(crate) made: Vec<MakePlanRequest>,
+    pub(crate) plan_requests: Vec<MakePlanRequest>,
     pub(crate) applied: Vec<ApplyPlanRequest>,
-    pub(crate) steered: Vec<OpsRequest>,
+    pub(crate) control_requests: Vec<OpsRequest>,
     pub(crate) drained: Vec<DrainRequest>,
     pub(crate) running: Vec<Op>,
 }
 
-impl Default for Plans {
+impl Default for StubState {
     fn default() -> Self {
         Self {
             ring: 1,
-            restless: false,
-            idle: false,
+            changes_ring_after_plan: false,
+            has_empty_plans: false,
             stuck: false,
             closed: None,
             removed: false,
             safe: true,
-            safety_asked: 0,
+            safety_requests: 0,
             requests: 0,
             margin: None,
             keyspace: keyspace(),
@@ -69,9 +69,9 @@ impl Default for Plans {
             node: NodeView::default(),
             events: Vec::new(),
             others: Vec::new(),
-            made: Vec::new(),
+            plan_requests: Vec::new(),
             applied: Vec::new(),
-            steered: Vec::new(),
+            control_requests: Vec::new(),
             drained: Vec::new(),
             running: Vec::new(),
         }
@@ -79,36 +79,36 @@ impl Default for Plans {
 }
 
 /// Returns whether a change loses data that exists only on a dead node.
-fn loses(change: &Change) -> bool {
+fn loses_data(change: &Change) -> bool {
     matches!(&change.change, Some(change::Change::Remove(remove)) if remove.dead)
 }
 
-impl Plans {
+impl StubState {
     pub(super) fn digest(&self) -> bytes::Bytes {
         vec![self.ring as u8; 16].into()
     }
 
-    pub(super) fn make(&mut self, asked: MakePlanRequest) -> Result<Plan, Status> {
+    pub(super) fn make_plan(&mut self, request: MakePlanRequest) -> Result<Plan, Status> {
         let names = |change: &Change| match &change.change {
             Some(change::Change::Add(member)) => member.name.clone(),
             Some(change::Change::Remove(remove)) => remove.node.clone(),
             _ => String::new(),
         };
-        let named: Vec<String> = asked.changes.iter().map(names).collect();
+        let named: Vec<String> = request.changes.iter().map(names).collect();
         if named.iter().any(|name| name == "n9") {
-            return Err(refusal(ErrorCode::NodeUnknown, "node n9 not found"));
+            return Err(error_status(ErrorCode::NodeUnknown, "node n9 not found"));
         }
         if named.iter().any(|name| name == "toofew") {
-            return Err(refusal(ErrorCode::PlanRefused, "fewer nodes than N would be left"));
+            return Err(error_status(ErrorCode::PlanRefused, "fewer nodes than N would be left"));
         }
-        let dead = asked.changes.iter().any(loses);
-        let lines = asked.changes.iter().map(|_| "~ a change".to_owned());
+        let dead = request.changes.iter().any(loses_data);
+        let lines = request.changes.iter().map(|_| "~ a change".to_owned());
         let plan = Plan {
             digest: self.digest(),
             base: Some(LayoutRef { depth: self.ring, id: self.digest() }),
             cluster: "fake".into(),
-            lines: if self.idle { Vec::new() } else { lines.collect() },
-            changes: asked.changes.clone(),
+            lines: if self.has_empty_plans { Vec::new() } else { lines.collect() },
+            changes: request.changes.clone(),
             nodes: vec![PlanNode {
                 node: "n1".into(),
                 weight: 1,
@@ -130,24 +130,26 @@ impl Plans {
             losses: Vec::new(),
             ..Default::default()
         };
-        self.made.push(asked);
-        self.ring += u64::from(self.restless);
+        self.plan_requests.push(request);
+        self.ring += u64::from(self.changes_ring_after_plan);
         Ok(plan)
     }
 
-    pub(super) fn apply(&mut self, asked: ApplyPlanRequest) -> Result<Op, Status> {
-        let known = self.running.iter().find(|op| op.op_id == asked.op_id);
-        if let Some(known) = known.filter(|_| !asked.op_id.is_empty()) {
+    pub(super) fn apply(&mut self, request: ApplyPlanRequest) -> Result<Op, Status> {
+        let known = self.running.iter().find(|op| op.op_id == request.op_id);
+        if let Some(known) = known.filter(|_| !request.op_id.is_empty()) {
             return Ok(known.clone());
         }
-        if asked.digest != self.digest() {
-            return Err(refusal(
+        if request.digest != self.digest() {
+            return Err(error_status(
                 ErrorCode::PlanStale,
                 "the ring has changed since the plan was made",
             ));
         }
-        if asked.changes.iter().any(loses) && !asked.force.contains(&"data-loss".to_owned()) {
-            return Err(refusal(ErrorCode::PlanRefused, "data would be lost"));
+        if request.changes.iter().any(loses_data)
+            && !request.force.contains(&"data-loss".to_owned())
+        {
+            return Err(error_status(ErrorCode::PlanRefused, "data would be lost"));
         }
         let moving = Moving {
             partition: 1,
@@ -157,8 +159,8 @@ impl Plans {
         };
         let op = Op {
             id: format!("op-{:08x}", self.running.len() + 1),
-            op_id: asked.op_id.clone(),
-            by: asked.by.clone(),
+            op_id: request.op_id.clone(),
+            by: request.by.clone(),
             at_ms: 5,
             lines: vec!["~ a change".into()],
             state: OpState::Running as i32,
@@ -173,43 +175,43 @@ impl Plans {
             }],
             ..Default::default()
         };
-        self.applied.push(asked);
+        self.applied.push(request);
         self.running.push(op.clone());
         Ok(op)
     }
 
-    pub(super) fn ops(&mut self, asked: OpsRequest) -> Result<Vec<Op>, Status> {
-        let (stuck, action) = (self.stuck, asked.action());
+    pub(super) fn ops(&mut self, request: OpsRequest) -> Result<Vec<Op>, Status> {
+        let (stuck, action) = (self.stuck, request.action());
         if self.removed {
-            return Err(refusal(ErrorCode::Removed, "n1 was removed"));
+            return Err(error_status(ErrorCode::Removed, "n1 was removed"));
         }
         if action != OpsAction::List {
-            self.steered.push(asked.clone());
+            self.control_requests.push(request.clone());
         }
-        let wanted =
-            |op: &&mut Op| asked.op.is_empty() || op.id == asked.op || op.op_id == asked.op;
+        let is_selected =
+            |op: &&mut Op| request.op.is_empty() || op.id == request.op || op.op_id == request.op;
         let found: Vec<Op> = self
             .running
             .iter_mut()
-            .filter(wanted)
+            .filter(is_selected)
             .map(|op| {
                 match action {
                     OpsAction::Pause => op.state = OpState::Paused as i32,
                     OpsAction::Resume => op.state = OpState::Running as i32,
-                    OpsAction::Throttle => op.throttle = asked.bytes_per_second.unwrap(),
-                    _ => look(op, stuck),
+                    OpsAction::Throttle => op.throttle = request.bytes_per_second.unwrap(),
+                    _ => advance(op, stuck),
                 }
                 op.clone()
             })
             .collect();
-        match found.is_empty() && !asked.op.is_empty() {
-            true => Err(refusal(ErrorCode::OpUnknown, "operation not found")),
+        match found.is_empty() && !request.op.is_empty() {
+            true => Err(error_status(ErrorCode::OpUnknown, "operation not found")),
             false => Ok(found),
         }
     }
 
     pub(super) fn summaries(&self) -> Vec<OpSummary> {
-        let going = |op: &&Op| op.state() != OpState::Done;
+        let is_running = |op: &&Op| op.state() != OpState::Done;
         let summary = |op: &Op| OpSummary {
             id: op.id.clone(),
             line: op.lines.join(", "),
@@ -217,12 +219,12 @@ impl Plans {
             copies_done: op.copies_done,
             ..Default::default()
         };
-        self.running.iter().filter(going).map(summary).collect()
+        self.running.iter().filter(is_running).map(summary).collect()
     }
 }
 
 /// Advances an operation by one copy.
-fn look(op: &mut Op, stuck: bool) {
+fn advance(op: &mut Op, stuck: bool) {
     if stuck {
         op.stuck = vec![Stuck {
             keyspace: "default".into(),

@@ -2,44 +2,46 @@
 //! lease expiry and anti-entropy all use it.
 
 use crate::membership::exchange::catch_up;
-use crate::node::key_locks::{Last, Turn};
+use crate::node::key_locks::{KeyGuard, LastDecision};
 use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
-use crate::node::{Cluster, Known, Node};
-use crate::replica::acceptor::{Promises, Told, ask, encoded};
-use crate::replica::selection::{hedge_after, rank};
-use crate::replica::{is_of_layout, merge_here, merge_on};
+use crate::node::{Cluster, KnownLayouts, Node};
+use crate::replica::acceptor::{AcceptorResponse, Promises, call_acceptor, encode_register};
+use crate::replica::selection::{hedge_delay, rank};
+use crate::replica::{is_layout_error, merge_local, merge_remote};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::{
-    self, Applied, Change, Condition, Done, Effect, Proposer, Sent, What,
+    self, Applied, Change, Condition, Effect, Operation, Outcome, PriorProposal, Proposer,
 };
-use kvd_core::paxos::round::{Round, Stand};
-use kvd_core::paxos::{Ask, Ballot, Refused, Register};
-use kvd_core::placement::preference::{self, Parties};
+use kvd_core::paxos::round::{Round, RoundStatus};
+use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
+use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::version::object::Record;
 use kvd_core::version::vector::Dot;
-use kvd_net::errors::{self, Failure, Unmet};
+use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
 use kvd_storage::record::value_checksum;
-use proto::v1::{DecideAnswer, DecideCall, Outcome, ReplicaAnswer, answer, replica_answer};
+use proto::v1::{
+    DecideAnswer, DecideCall, Outcome as WriteOutcome, ReplicaAnswer, answer, replica_answer,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum backoff before retrying a round that another proposer preempted.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum size of a decided value that is cached for the key's next request.
-const KEPT_BYTES_MAX: usize = 4 * 1024;
+const CACHED_BYTES_MAX: usize = 4 * 1024;
 
 /// The result of a successful Paxos round.
-pub struct Decided {
+pub struct Decision {
     pub register: Register,
-    pub done: Done,
+    pub done: Outcome,
     /// The replicas that are known to store the decided state.
     pub holders: Vec<Uid>,
     /// The replicas that may lack the decided state because they were not asked to accept it.
@@ -48,7 +50,7 @@ pub struct Decided {
 
 /// The number of replicas that must take part in a round.
 #[derive(Clone, Copy)]
-pub enum Wanted {
+pub enum QuorumRequirement {
     /// A majority of the key's replicas.
     Majority,
     /// At least this many replicas, which is more than a majority.
@@ -57,7 +59,7 @@ pub enum Wanted {
     All,
 }
 
-impl Wanted {
+impl QuorumRequirement {
     /// Returns the quorum size, if the request raises it above a majority.
     pub fn quorum(self) -> Option<u8> {
         match self {
@@ -71,29 +73,31 @@ impl Wanted {
 /// expires.
 pub async fn decide(
     node: &Arc<Node>,
-    turn: &mut Turn<'_>,
+    guard: &mut KeyGuard<'_>,
     key: &Key,
     change: Change,
-    wanted: Wanted,
+    required: QuorumRequirement,
     (started, until): (Instant, Instant),
-) -> Result<Decided, Failure> {
-    let (mut above, mut pause) = (Ballot::default(), Duration::from_millis(1));
+) -> Result<Decision, Failure> {
+    let (mut above, mut backoff) = (Ballot::default(), Duration::from_millis(1));
     let mut sent = None;
     loop {
         let cluster = node.cluster()?;
         let (keyspace, token) = (key.keyspace(), key.token());
-        let parties = preference::parties(&cluster.history, keyspace, token, wanted.quorum());
+        let parties =
+            preference::replica_sets(&cluster.history, keyspace, token, required.quorum());
         let parties = parties.ok_or_else(errors::layout_stale)?;
-        let known = Known { newest: cluster.layout.id(), sets: parties.sets.clone().into() };
-        let last = turn.take().filter(|last| last.key == *key && last.known == known);
+        let known =
+            KnownLayouts { newest: cluster.layout.id(), sets: parties.origins.clone().into() };
+        let last = guard.take().filter(|last| last.key == *key && last.known == known);
         // A client's retry needs fresh promises, because they report collected tombstones.
         let is_retry = change.attempt == change::Attempt::Retry;
-        let last = last.filter(|_| matches!(wanted, Wanted::Majority) && !is_retry);
-        let is_after_another = last.is_some();
+        let last = last.filter(|_| matches!(required, QuorumRequirement::Majority) && !is_retry);
+        let is_fast_path = last.is_some();
         let (ballot, round, promises) = match last {
             Some(last) => {
                 let takers: Vec<Uid> = last.promises.keys().copied().collect();
-                let round = Round::after(parties.write.clone(), &takers, &last.decided);
+                let round = Round::continue_from(parties.write.clone(), &takers, &last.decided);
                 (last.next, round, last.promises.clone())
             }
             None => {
@@ -116,48 +120,59 @@ pub async fn decide(
             stale: None,
             until,
         };
-        if let Some(decided) = attempt.run(&change, wanted, &mut sent).await {
-            **turn = attempt.last(&decided).map(Box::new);
-            attempt.tell(&decided);
+        if let Some(decided) = attempt.run(&change, required, &mut sent).await {
+            **guard = attempt.cacheable_decision(&decided).map(Box::new);
+            attempt.propagate_decision(&decided);
             return Ok(decided);
         }
-        above = attempt.round.above().max(ballot);
-        if is_after_another && attempt.stale.is_none() && clock::now() < until {
+        above = attempt.round.highest_ballot().max(ballot);
+        if is_fast_path && attempt.stale.is_none() && clock::now() < until {
             continue; // the fast path failed; retry immediately with a prepare phase
         }
-        let is_late = clock::now() + pause >= until;
+        let is_late = clock::now() + backoff >= until;
         match attempt.stale {
             Some(with) if !is_late => catch_up(node, &cluster, Some(with)).await,
-            _ if is_late || attempt.is_hopeless() => {
-                return Err(attempt.unmet(&change, wanted, sent.is_some(), started));
+            _ if is_late || attempt.is_quorum_unreachable() => {
+                return Err(attempt.quorum_error(&change, required, sent.is_some(), started));
             }
             _ => {}
         }
-        let chance = clock::random_u64() % (pause.as_micros() as u64).max(1);
-        tokio::time::sleep(pause / 2 + Duration::from_micros(chance)).await;
-        pause = (2 * pause).min(PAUSE_MAX);
+        let jitter = clock::random_u64() % (backoff.as_micros() as u64).max(1);
+        tokio::time::sleep(backoff / 2 + Duration::from_micros(jitter)).await;
+        backoff = (2 * backoff).min(BACKOFF_MAX);
     }
 }
 
 /// Waits for the key's lock, which serializes this node's proposals for the key.
-pub async fn turn<'a>(node: &'a Node, key: &Key, until: Instant) -> Result<Turn<'a>, Failure> {
-    let turn = tokio::time::timeout_at(until.into(), node.turns.of(key.token())).await;
-    turn.map_err(|_| errors::overloaded("too many requests are queued for this key"))
+pub async fn lock_key<'a>(
+    node: &'a Node,
+    key: &Key,
+    until: Instant,
+) -> Result<KeyGuard<'a>, Failure> {
+    let guard = tokio::time::timeout_at(until.into(), node.key_locks.lock(key.token())).await;
+    guard.map_err(|_| errors::overloaded("too many requests are queued for this key"))
 }
 
 /// Determines a key's decided state and returns it to a peer that found the replicas divergent.
-pub async fn settle(
+pub async fn resolve_for_peer(
     node: &Arc<Node>,
     ask: DecideCall,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<answer::Body, Failure> {
     let key = crate::node::wire::key_from_peer(ask.keyspace, ask.key)?;
     let started = clock::now();
-    let until = started + patience;
-    let mut turn = turn(node, &key, until).await?;
-    let decided =
-        decide(node, &mut turn, &key, Change::read(), Wanted::Majority, (started, until)).await?;
-    let object = encoded(&decided.register);
+    let until = started + timeout;
+    let mut guard = lock_key(node, &key, until).await?;
+    let decided = decide(
+        node,
+        &mut guard,
+        &key,
+        Change::read(),
+        QuorumRequirement::Majority,
+        (started, until),
+    )
+    .await?;
+    let object = encode_register(&decided.register);
     Ok(answer::Body::Decide(DecideAnswer { object, ..DecideAnswer::default() }))
 }
 
@@ -165,10 +180,12 @@ pub async fn settle(
 ///
 /// # Errors
 /// Returns an error if the key's lock or a quorum is not obtained in time.
-pub async fn level(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Failure> {
+pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Failure> {
     let started = clock::now();
-    let mut turn = turn(node, key, until).await?;
-    decide(node, &mut turn, key, Change::read(), Wanted::All, (started, until)).await.map(drop)
+    let mut guard = lock_key(node, key, until).await?;
+    decide(node, &mut guard, key, Change::read(), QuorumRequirement::All, (started, until))
+        .await
+        .map(drop)
 }
 
 /// Deletes an expired value, if it still has the lease that the version `origin` started.
@@ -176,16 +193,27 @@ pub async fn level(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Fa
 /// # Errors
 /// Returns an error if the round did not complete, in which case the value may or may not have been
 /// deleted.
-pub async fn end(node: &Arc<Node>, key: &Key, origin: Dot, until: Instant) -> Result<(), Failure> {
+pub async fn expire_lease(
+    node: &Arc<Node>,
+    key: &Key,
+    origin: Dot,
+    until: Instant,
+) -> Result<(), Failure> {
     let started = clock::now();
     let request = RequestId(clock::random_u128());
     let checksum = value_checksum(key.bytes(), None);
-    let nothing = Record { value: None, request, checksum, rank: None, ends_ms: None };
+    let tombstone = Record { value: None, request, checksum, rank: None, expires_at_ms: None };
     let condition = Condition::Leased(origin);
-    let change =
-        Change { request, attempt: change::Attempt::First, condition, what: What::Expire(nothing) };
-    let mut turn = turn(node, key, until).await?;
-    decide(node, &mut turn, key, change, Wanted::Majority, (started, until)).await.map(drop)
+    let change = Change {
+        request,
+        attempt: change::Attempt::First,
+        condition,
+        operation: Operation::Expire(tombstone),
+    };
+    let mut guard = lock_key(node, key, until).await?;
+    decide(node, &mut guard, key, change, QuorumRequirement::Majority, (started, until))
+        .await
+        .map(drop)
 }
 
 /// The state of one Paxos round.
@@ -193,8 +221,8 @@ struct Attempt<'a> {
     node: &'a Arc<Node>,
     key: &'a Key,
     cluster: &'a Arc<Cluster>,
-    known: &'a Known,
-    parties: &'a Parties,
+    known: &'a KnownLayouts,
+    parties: &'a ReplicaSets,
     ballot: Ballot,
     /// The ballot that replicas promise for the next round when they accept this one.
     next: Ballot,
@@ -208,7 +236,7 @@ struct Attempt<'a> {
     until: Instant,
 }
 
-type Answered = (Uid, Result<Result<Told, Refused>, CallError>);
+type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
 
 impl Attempt<'_> {
     /// Runs the round and returns the decision, if it reached one. Sets `sent` before it proposes a new
@@ -216,19 +244,19 @@ impl Attempt<'_> {
     async fn run(
         &mut self,
         change: &Change,
-        wanted: Wanted,
-        sent: &mut Option<Sent>,
-    ) -> Option<Decided> {
-        let all = matches!(wanted, Wanted::All);
+        required: QuorumRequirement,
+        sent: &mut Option<PriorProposal>,
+    ) -> Option<Decision> {
+        let all = matches!(required, QuorumRequirement::All);
         let was_promised = !self.promises.is_empty();
         if !was_promised {
-            let mut homes = self.parties.homes.clone();
-            homes.sort_by_cached_key(|uid| rank(self.node, self.cluster, *uid, Peer::write_us));
-            if !self.ask_all(homes, Ask::Promise(self.ballot), all).await {
+            let mut primaries = self.parties.primaries.clone();
+            primaries.sort_by_cached_key(|uid| rank(self.node, self.cluster, *uid, Peer::write_us));
+            if !self.run_phase(primaries, AcceptorRequest::Promise(self.ballot), all).await {
                 return None;
             }
         }
-        let (there, is_decided) = self.round.there();
+        let (there, is_decided) = self.round.newest_accepted();
         let proposer = Proposer {
             ballot: self.ballot,
             now_ms: clock::now_ms(),
@@ -239,40 +267,44 @@ impl Attempt<'_> {
             sent: *sent,
         };
         let checksum = |value: &[u8]| value_checksum(self.key.bytes(), Some(value));
-        let Applied { register, done, effect } = change.apply_after(&proposer, &there, checksum);
+        let Applied { register, outcome: done, effect } = change.apply(&proposer, &there, checksum);
         match effect {
             // Only fresh promises show whether another proposer has changed the register.
             Effect::None if was_promised => return None,
             Effect::None if is_decided && !all || there.is_blank() => {
-                let has = |uid: &Uid| self.round.has_taken(*uid, there.taken());
+                let has = |uid: &Uid| self.round.has_accepted(*uid, there.accepted_ballot());
                 let holders: Vec<Uid> = self.promises.keys().copied().filter(has).collect();
-                let behind = self.homes_without(&holders);
-                return Some(Decided { register: there, done, holders, behind });
+                let behind = self.primaries_except(&holders);
+                return Some(Decision { register: there, done, holders, behind });
             }
             Effect::None | Effect::History => {}
-            Effect::Value => *sent = Some(Sent { after: there.last_request() }),
+            Effect::Value => *sent = Some(PriorProposal { after: there.last_request() }),
         }
         let promisers = self.round.propose();
-        let behind = self.homes_without(&promisers);
+        let behind = self.primaries_except(&promisers);
         // The next ballot must also exceed the new version, so that revisions increase whichever
         // release writes next.
         let newest = Ballot { time: register.newest_time(), ..self.ballot };
         self.next = Ballot::above(newest, proposer.now_ms, clock::random_u64());
-        let take = Ask::Take { ballot: self.ballot, register: register.clone(), next: self.next };
-        if !self.ask_all(promisers, take, all).await {
+        let take = AcceptorRequest::Accept {
+            ballot: self.ballot,
+            register: register.clone(),
+            next: self.next,
+        };
+        if !self.run_phase(promisers, take, all).await {
             return None;
         }
-        let holders = self.round.takers().iter().copied().collect();
-        Some(Decided { register, done, holders, behind })
+        let holders = self.round.acceptors().iter().copied().collect();
+        Some(Decision { register, done, holders, behind })
     }
 
-    fn homes_without(&self, these: &[Uid]) -> Vec<Uid> {
-        self.parties.homes.iter().copied().filter(|uid| !these.contains(uid)).collect()
+    fn primaries_except(&self, these: &[Uid]) -> Vec<Uid> {
+        self.parties.primaries.iter().copied().filter(|uid| !these.contains(uid)).collect()
     }
 
     /// Sends the decision in the background to the replicas that did not take part, so that later
     /// gets find all replicas in agreement. Unreachable replicas are left to anti-entropy.
-    fn tell(&self, decided: &Decided) {
+    fn propagate_decision(&self, decided: &Decision) {
         let is_up = |uid: &Uid| {
             *uid == self.node.uid || self.cluster.peers.get(uid).is_some_and(|it| it.is_usable())
         };
@@ -283,15 +315,17 @@ impl Attempt<'_> {
         let (node, cluster) = (Arc::clone(self.node), Arc::clone(self.cluster));
         let (key, object, until) =
             (self.key.clone(), decided.register.object().clone(), self.until);
-        self.node.spawn_here(async move {
+        self.node.spawn_on_current(async move {
             let encoded: Bytes = object.encode().into();
             for on in behind {
                 // Anti-entropy also repairs a replica for which this fails.
                 let _ = match on == node.uid {
-                    true => merge_here(&node, &key, object.clone()).await.is_ok(),
+                    true => merge_local(&node, &key, object.clone()).await.is_ok(),
                     false => {
                         let lane = (Lane::Requests, on);
-                        merge_on(&cluster, lane, &key, encoded.clone(), None, until).await.is_ok()
+                        merge_remote(&cluster, lane, &key, encoded.clone(), None, until)
+                            .await
+                            .is_ok()
                     }
                 };
             }
@@ -300,69 +334,72 @@ impl Attempt<'_> {
 
     /// Returns how many replicas receive the prepare initially. This is only a quorum, because each
     /// promise costs a disk write, except during a layout transition, when it is all of them.
-    fn asked_first(&self, whom: &[Uid]) -> usize {
+    fn initial_prepare_count(&self, targets: &[Uid]) -> usize {
         match &self.parties.write[..] {
-            [set] => usize::from(set.needed).min(whom.len()),
-            _ => whom.len(),
+            [set] => usize::from(set.needed).min(targets.len()),
+            _ => targets.len(),
         }
     }
 
     /// Sends a prepare or accept to `targets` and waits for a quorum, or for every response if
     /// `all` is set. Returns whether the quorum was reached.
-    async fn ask_all(&mut self, mut whom: Vec<Uid>, what: Ask, all: bool) -> bool {
+    async fn run_phase(&mut self, mut targets: Vec<Uid>, what: AcceptorRequest, all: bool) -> bool {
         let (is_take, promises) = match &what {
-            Ask::Take { .. } => (true, self.promises.clone()),
-            Ask::Promise(_) => (false, Promises::new()),
+            AcceptorRequest::Accept { .. } => (true, self.promises.clone()),
+            AcceptorRequest::Promise(_) => (false, Promises::new()),
         };
         let (node, cluster, known) = (self.node, self.cluster, self.known);
         let (key, until) = (self.key, self.until);
-        let asking = |on: Uid| {
+        let send_call = |on: Uid| {
             let (of, cluster, known) = (Arc::clone(node), Arc::clone(cluster), known.clone());
             let (key, what, promises) = (key.clone(), what.clone(), promises.clone());
             // Run the call to completion even if the proposer stops waiting, so that a slow replica
             // still receives it.
-            let asked = async move {
+            let call = async move {
                 let known = (&*cluster, &known);
-                ask(&of, known, on, &key, (what, &promises), until).await
+                call_acceptor(&of, known, on, &key, (what, &promises), until).await
             };
-            let asked = node.run(kvd_runtime::panics::contain(Box::pin(asked)));
+            let call = node.run(kvd_runtime::panics::contain(Box::pin(call)));
             async move {
-                let lost = || Err(CallError::Lost("did not complete the call: the task was aborted".into()));
-                (on, asked.await.ok().and_then(Result::ok).unwrap_or_else(lost))
+                let lost = || {
+                    Err(CallError::Lost("did not complete the call: the task was aborted".into()))
+                };
+                (on, call.await.ok().and_then(Result::ok).unwrap_or_else(lost))
             }
         };
-        let first = if all || is_take { whom.len() } else { self.asked_first(&whom) };
-        let mut later = whom.split_off(first);
-        let mut answers: FuturesUnordered<_> = whom.into_iter().map(asking).collect();
-        let hedge = hedge_after(cluster, &self.parties.homes, Peer::write_us);
+        let first =
+            if all || is_take { targets.len() } else { self.initial_prepare_count(&targets) };
+        let mut later = targets.split_off(first);
+        let mut responses: FuturesUnordered<_> = targets.into_iter().map(send_call).collect();
+        let hedge = hedge_delay(cluster, &self.parties.primaries, Peer::write_us);
         let hedge = tokio::time::sleep(hedge);
         tokio::pin!(hedge);
-        let mut stand = Stand::Open;
-        while stand == Stand::Open || (all && stand == Stand::Met) {
+        let mut progress = RoundStatus::Pending;
+        while progress == RoundStatus::Pending || (all && progress == RoundStatus::QuorumReached) {
             tokio::select! {
                 biased;
-                answered = answers.next() => {
-                    let Some(answered) = answered else { break };
-                    if !matches!(answered, (_, Ok(Ok(_)))) {
-                        answers.extend(later.drain(..).map(asking));
+                response = responses.next() => {
+                    let Some(response) = response else { break };
+                    if !matches!(response, (_, Ok(Ok(_)))) {
+                        responses.extend(later.drain(..).map(send_call));
                     }
-                    stand = self.hear(answered, is_take);
+                    progress = self.on_response(response, is_take);
                 }
                 () = &mut hedge, if !later.is_empty() => {
-                    answers.extend(later.drain(..).map(asking));
+                    responses.extend(later.drain(..).map(send_call));
                 }
                 () = tokio::time::sleep_until(until.into()) => break,
             }
         }
-        stand == Stand::Met
+        progress == RoundStatus::QuorumReached
     }
 
     /// Returns the state that lets the key's next request skip the prepare phase.
-    fn last(&self, decided: &Decided) -> Option<Last> {
-        let takers = self.round.takers();
-        let is_short = decided.register.object().encoded_len() <= KEPT_BYTES_MAX;
+    fn cacheable_decision(&self, decided: &Decision) -> Option<LastDecision> {
+        let takers = self.round.acceptors();
+        let is_short = decided.register.object().encoded_len() <= CACHED_BYTES_MAX;
         let promises = self.promises.iter().filter(|(uid, _)| takers.contains(uid));
-        (is_short && !takers.is_empty()).then(|| Last {
+        (is_short && !takers.is_empty()).then(|| LastDecision {
             key: self.key.clone(),
             decided: decided.register.clone(),
             next: self.next,
@@ -371,27 +408,27 @@ impl Attempt<'_> {
         })
     }
 
-    fn hear(&mut self, (from, answer): Answered, is_take: bool) -> Stand {
+    fn on_response(&mut self, (from, answer): AcceptorResult, is_take: bool) -> RoundStatus {
         match answer {
-            Ok(Ok(_)) if is_take => self.round.take(from),
-            Ok(Ok(Told { register, starts, collected })) => {
+            Ok(Ok(_)) if is_take => self.round.record_accept(from),
+            Ok(Ok(AcceptorResponse { register, starts, collected })) => {
                 self.collected = self.collected.max(collected);
                 self.promises.insert(from, starts);
-                self.round.promise(from, register)
+                self.round.record_promise(from, register)
             }
-            Ok(Err(refused)) => self.round.fail(from, Some(refused)),
+            Ok(Err(refused)) => self.round.record_failure(from, Some(refused)),
             Err(error) => {
-                if is_of_layout(&error) {
+                if is_layout_error(&error) {
                     self.stale = Some(from);
                 }
                 self.failed.insert(from, error.text());
-                self.round.fail(from, None)
+                self.round.record_failure(from, None)
             }
         }
     }
 
     /// Returns whether so many replicas have failed that another round cannot reach a quorum.
-    fn is_hopeless(&self) -> bool {
+    fn is_quorum_unreachable(&self) -> bool {
         let there = |uid: &&Uid| !self.failed.contains_key(uid);
         let few = |set: &kvd_core::placement::preference::WriteSet| {
             set.members.iter().filter(there).count() < usize::from(set.needed)
@@ -399,7 +436,13 @@ impl Attempt<'_> {
         self.stale.is_none() && self.parties.write.iter().any(few)
     }
 
-    fn unmet(&self, change: &Change, wanted: Wanted, was_sent: bool, started: Instant) -> Failure {
+    fn quorum_error(
+        &self,
+        change: &Change,
+        required: QuorumRequirement,
+        was_sent: bool,
+        started: Instant,
+    ) -> Failure {
         use replica_answer::Verdict;
         let replica = |uid: &Uid| {
             let error = self.failed.get(uid).cloned().unwrap_or_default();
@@ -413,20 +456,20 @@ impl Attempt<'_> {
         };
         let (verb, outcome) = match (change.is_read(), was_sent) {
             (true, _) => ("get", None),
-            (false, true) => ("write", Some(Outcome::Unknown)),
-            (false, false) => ("write", Some(Outcome::NotApplied)),
+            (false, true) => ("write", Some(WriteOutcome::Unknown)),
+            (false, false) => ("write", Some(WriteOutcome::NotApplied)),
         };
-        let quorum = match wanted {
-            Wanted::AtLeast(_) if change.is_read() => "R",
-            Wanted::AtLeast(_) => "W",
-            Wanted::Majority | Wanted::All => "a majority",
+        let quorum = match required {
+            QuorumRequirement::AtLeast(_) if change.is_read() => "R",
+            QuorumRequirement::AtLeast(_) => "W",
+            QuorumRequirement::Majority | QuorumRequirement::All => "a majority",
         };
-        errors::quorum_unmet(Unmet {
+        errors::quorum_unmet(UnmetQuorum {
             verb,
             key: self.key.bytes(),
             quorum: (quorum, self.parties.write[0].needed),
             acks: self.cluster.names_of(self.promises.keys()),
-            replicas: self.parties.homes.iter().map(replica).collect(),
+            replicas: self.parties.primaries.iter().map(replica).collect(),
             waited_ms: started.elapsed().as_millis(),
             outcome,
         })

@@ -10,7 +10,7 @@ pub fn store_failure(error: &StoreError) -> Failure {
         StoreError::HintsFull => {
             errors::overloaded("hint storage for the target node is full (see --hint-mib)")
         }
-        StoreError::Refused(refused) => errors::write_refused(refused),
+        StoreError::Refused(refused) => errors::write_rejected(refused),
         StoreError::BadRecord => errors::checksum_failed(),
         StoreError::Stopped(why) => errors::storage_stopped(why),
     }

@@ -19,7 +19,7 @@ pub(crate) struct Forwarder {
 }
 
 /// The final result of a forwarded write, or `None` if no replica produced one.
-pub(crate) type Forwarded = Option<Result<WriteReply, Failure>>;
+pub(crate) type ForwardResult = Option<Result<WriteReply, Failure>>;
 
 impl Forwarder {
     pub(crate) fn new(policy: Policy) -> Self {
@@ -33,7 +33,7 @@ impl Forwarder {
         replicas: &[Uid],
         (request, precedence): (&ClientWrite, Precedence),
         deadline: Instant,
-    ) -> Forwarded {
+    ) -> ForwardResult {
         for &replica in replicas {
             let timeout = self.next_timeout(deadline)?;
             let body = call::Body::Coordinate(Box::new(request.to_call(precedence, timeout)));
@@ -55,7 +55,7 @@ impl Forwarder {
         replica: Uid,
         puts: &[(&ClientWrite, Precedence)],
         deadline: Instant,
-    ) -> Vec<(Self, Forwarded)> {
+    ) -> Vec<(Self, ForwardResult)> {
         let timeout = Self::new(Policy::Batched).next_timeout(deadline).unwrap_or_default();
         let bytes = puts.iter().map(|(request, _)| request.size()).sum();
         let writes = puts.iter().map(|(request, precedence)| request.to_call(*precedence, timeout));
@@ -91,11 +91,11 @@ impl Forwarder {
 
     /// Sets the outcome of a later failure to `unknown` if an abandoned attempt may still be applied.
     pub(crate) fn qualify(&self, failure: Failure) -> Failure {
-        if self.is_in_doubt() { errors::in_doubt(failure) } else { failure }
+        if self.is_in_doubt() { errors::mark_outcome_unknown(failure) } else { failure }
     }
 
     /// Returns the error for a write that no replica accepted.
-    pub(crate) fn exhausted(&self, verb: &str, key: &[u8]) -> Failure {
+    pub(crate) fn exhausted_error(&self, verb: &str, key: &[u8]) -> Failure {
         errors::forward_failed(verb, key, &self.errors, self.is_in_doubt())
     }
 
@@ -108,7 +108,7 @@ impl Forwarder {
         cluster: &Cluster,
         replica: Uid,
         response: Result<WriteReply, CallError>,
-    ) -> Forwarded {
+    ) -> ForwardResult {
         let error = match response {
             Ok(reply) => return Some(Ok(reply)),
             Err(error) => error,

@@ -20,7 +20,7 @@ use proto::v1::{self, ReplicaAnswer, replica_answer};
 use std::time::Instant;
 
 /// Sets a timeout error on each replica that has not responded, if the deadline has passed.
-fn mark_silent(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {
+fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {
     if clock::now() < deadline {
         return; // other replicas' failures ended the request before the deadline
     }

@@ -5,8 +5,8 @@ use super::write::ValidatedWrite;
 use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_core::placement::layout::Mode;
-use kvd_core::placement::preference::Parties;
-use kvd_core::version::object::{Action, Object, ReadCoverage, ReplicaRead};
+use kvd_core::placement::preference::ReplicaSets;
+use kvd_core::version::object::{Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::GetRequest;
@@ -29,19 +29,19 @@ impl ValidatedWrite {
             timeout_ms: time.as_millis().max(1) as u32,
             ..Default::default()
         };
-        let shown = get::context_shown(node, &get, self.mode, clock::now()).await;
-        shown.map_err(errors::not_seen)
+        let shown = get::read_context(node, &get, self.mode, clock::now()).await;
+        shown.map_err(errors::preread_failed)
     }
 
     /// Reads the key at R. A touch fails if that is impossible, and so does an add in a strict keyspace.
     pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {
-            Action::Write => false,
-            Action::Add(_) => self.mode == Mode::Strict,
-            Action::Touch => true,
+            WriteAction::Write => false,
+            WriteAction::Add(_) => self.mode == Mode::Strict,
+            WriteAction::Touch => true,
         };
         let keyspace = self.cluster.keyspace(&self.keyspace)?;
-        let majority = self.w.filter(|_| self.intent.action == Action::Touch);
+        let majority = self.w.filter(|_| self.intent.action == WriteAction::Touch);
         let r = majority.map(|majority| majority.max(keyspace.r));
         self.read(node, (r, majority), is_required).await
     }
@@ -50,9 +50,10 @@ impl ValidatedWrite {
     pub(super) async fn read_reachable(
         &mut self,
         node: &Arc<Node>,
-        parties: &Parties,
+        parties: &ReplicaSets,
     ) -> Result<(), Failure> {
-        let reachable = parties.read.iter().filter(|uid| **uid == node.uid || self.reaches(**uid));
+        let reachable =
+            parties.read.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid));
         let r = (reachable.count() as u8).clamp(1, self.quorum.n);
         self.read(node, (Some(r), None), false).await
     }
@@ -67,7 +68,7 @@ impl ValidatedWrite {
     ) -> Result<(), Failure> {
         // Leave the other half of the time for the write.
         let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
-        if self.intent.action == Action::Write {
+        if self.intent.action == WriteAction::Write {
             timeout = timeout.min(OPTIONAL_READ_TIMEOUT);
         }
         let request = GetRequest {
@@ -77,14 +78,14 @@ impl ValidatedWrite {
             timeout_ms: timeout.as_millis().max(1) as u32,
             ..GetRequest::default()
         };
-        let read = match get::before_write(node, &request, durable_on, is_required).await {
+        let read = match get::read_before_write(node, &request, durable_on, is_required).await {
             Ok(read) => read,
-            Err(failure) if is_required => return Err(errors::not_seen(failure)),
+            Err(failure) if is_required => return Err(errors::preread_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
         };
         // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.
         if durable_on.is_some() && !read.merged.has_value(clock::now_ms()) {
-            return Err(errors::not_one_value(self.key.bytes(), 0));
+            return Err(errors::touch_requires_one_value(self.key.bytes(), 0));
         }
         self.intent.read = Some(Box::new(read));
         Ok(())

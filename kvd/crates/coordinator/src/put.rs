@@ -4,7 +4,7 @@
 //! forwards the write.
 
 use super::forward::Forwarder;
-use super::replication::{self, Plan};
+use super::replication::{self, WritePlan};
 use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas};
 use super::{get, register, value};
 use bytes::Bytes;
@@ -12,11 +12,11 @@ use kvd_cluster::node::Node;
 use kvd_cluster::store_errors::store_failure;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_core::placement::preference::Parties;
+use kvd_core::placement::preference::ReplicaSets;
 use kvd_core::quorum::forward::Policy;
 use kvd_core::quorum::route::Coordinator;
 use kvd_core::value::Value;
-use kvd_core::version::object::{Action, Rank, WriteRefused};
+use kvd_core::version::object::{Rank, WriteAction, WriteRejection};
 use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -38,7 +38,7 @@ pub async fn put(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let result = write(node, ClientWrite::Put(request), Precedence::now(), true, started).await;
-    node.stats.puts.add();
+    node.stats.puts.increment();
     record_result(node, result, started)
 }
 
@@ -49,7 +49,7 @@ pub async fn delete(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let result = write(node, ClientWrite::Delete(request), Precedence::now(), true, started).await;
-    node.stats.deletes.add();
+    node.stats.deletes.increment();
     record_result(node, result, started)
 }
 
@@ -70,7 +70,7 @@ pub async fn add(
         }
     };
     let result = write(node, request, Precedence::now(), true, started).await;
-    node.stats.puts.add();
+    node.stats.puts.increment();
     let WriteReply { number, context, revision, .. } = record_result(node, result, started)?;
     Ok(AddReply { number, context, revision })
 }
@@ -99,14 +99,16 @@ async fn touch_by_rewriting(
 ) -> Result<WriteReply, Failure> {
     let TouchRequest { keyspace, key, ttl_ms, timeout_ms } = request;
     let get = GetRequest { keyspace, key, timeout_ms, ..GetRequest::default() };
-    let (shown, context) = get::shown(node, &get, started).await.map_err(errors::not_seen)?;
+    let (shown, context) =
+        get::read_live_records(node, &get, started).await.map_err(errors::preread_failed)?;
     let [record] = &shown[..] else {
-        return Err(errors::not_one_value(&get.key, shown.len()));
+        return Err(errors::touch_requires_one_value(&get.key, shown.len()));
     };
     let precedence = Precedence::just_above(record.rank);
     let stored_key = node.cluster()?.keyspace(&get.keyspace)?.id();
-    let stored_key = Key::new(stored_key, get.key.clone()).map_err(|error| errors::key(&error))?;
-    let value = value::prove(&stored_key, record)?;
+    let stored_key =
+        Key::new(stored_key, get.key.clone()).map_err(|error| errors::invalid_key(&error))?;
+    let value = value::decode_verified(&stored_key, record)?;
     let GetRequest { keyspace, key, .. } = get;
     let rest = PutRequest::default();
     let put = PutRequest { keyspace, key, value, context, ttl_ms, timeout_ms, ..rest };
@@ -120,7 +122,7 @@ async fn touch_by_rewriting(
 
 /// Coordinates a write that another node forwarded. The forwarding node counts it in its metrics.
 pub async fn coordinate(node: &Arc<Node>, call: CoordinateCall) -> Result<WriteReply, Failure> {
-    let admitted = node.intake.admit()?;
+    let admitted = node.admission.admit()?;
     let (request, precedence) = ClientWrite::from_call(call)?;
     write(node, request, precedence, false, admitted.since).await
 }
@@ -132,7 +134,7 @@ pub(crate) fn record_result(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     match &result {
-        Ok(_) => node.stats.put_latency.add(started.elapsed()),
+        Ok(_) => node.stats.put_latency.record(started.elapsed()),
         Err(failure) => node.stats.count_failure(failure),
     }
     result
@@ -162,7 +164,7 @@ pub(crate) async fn write(
                 }
                 Some(context) => request.supersede(context, &mut write)?,
                 None if write.is_put() => {}
-                None => return Err(errors::nothing_known(write.key.bytes())),
+                None => return Err(errors::delete_quorum_unmet(write.key.bytes())),
             }
         }
         attempts += 1;
@@ -197,7 +199,7 @@ pub(crate) async fn finish(
             Ok(write) => Box::pin(route(node, write, request, true)).await,
             Err(failure) => Err(failure),
         };
-        result = result.map_err(errors::in_doubt); // The first round stored the write.
+        result = result.map_err(errors::mark_outcome_unknown); // The first round stored the write.
     }
     result.map_err(|failure| request.with_retry_details(failure))
 }
@@ -209,10 +211,10 @@ async fn route(
     request: &ClientWrite,
     may_forward: bool,
 ) -> Result<WriteReply, Failure> {
-    let parties = write.parties()?;
-    let is_up = |uid| write.reaches(uid);
+    let parties = write.replica_sets()?;
+    let is_up = |uid| write.is_reachable(uid);
     match write.writer(node, &parties, !may_forward).coordinator(is_up) {
-        Coordinator::Here => match write.repair_local_copy(node).await {
+        Coordinator::Local => match write.repair_local_copy(node).await {
             Ok(()) => {}
             // Another replica may have an intact copy.
             Err(_) if may_forward => {
@@ -220,16 +222,17 @@ async fn route(
             }
             Err(corrupt) => return Err(corrupt),
         },
-        Coordinator::Elsewhere => return Err(errors::layout_stale()),
+        Coordinator::Reject => return Err(errors::layout_stale()),
         Coordinator::Replica => match Box::pin(forward(node, &write, request, &parties)).await {
             // Any other rejection was based on a complete copy, which this node may not have.
             Err(failure)
                 if is_rejected_with(&failure, ErrorCode::QuorumUnmet)
-                    && write.writer(node, &parties, false).makes_do(is_up) => {}
+                    && write.writer(node, &parties, false).can_coordinate_as_last_resort(is_up) => {
+            }
             result => return result,
         },
     }
-    coordinate_here(node, write, parties).await
+    coordinate_locally(node, write, parties).await
 }
 
 fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
@@ -240,35 +243,37 @@ async fn forward(
     node: &Node,
     write: &ValidatedWrite,
     request: &ClientWrite,
-    parties: &Parties,
+    parties: &ReplicaSets,
 ) -> Result<WriteReply, Failure> {
     let mut forwarder = Forwarder::new(match write.intent.action {
-        Action::Write => Policy::Idempotent,
-        Action::Add(_) | Action::Touch => Policy::AtMostOnce,
+        WriteAction::Write => Policy::Idempotent,
+        WriteAction::Add(_) | WriteAction::Touch => Policy::AtMostOnce,
     });
     let (replicas, request) = (write.coordinators(node, parties), (request, write.precedence()));
     let result = forwarder.send(&write.cluster, &replicas, request, write.deadline).await;
-    result.unwrap_or_else(|| Err(forwarder.exhausted(write.verb, write.key.bytes())))
+    result.unwrap_or_else(|| Err(forwarder.exhausted_error(write.verb, write.key.bytes())))
 }
 
-async fn coordinate_here(
+async fn coordinate_locally(
     node: &Arc<Node>,
     mut write: ValidatedWrite,
-    mut parties: Parties,
+    mut parties: ReplicaSets,
 ) -> Result<WriteReply, Failure> {
-    if write.is_put() && node.intake.is_disk_full() {
+    if write.is_put() && node.admission.is_disk_full() {
         return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
     }
     let started = replication::start(node, &mut write, &mut parties).await?;
     // A fallback never coordinates a touch, because a read of all replicas must find every touch. See
     // `ReadCoverage`.
-    let may_coordinate = write.intent.action != Action::Touch || parties.homes.contains(&node.uid);
+    let may_coordinate =
+        write.intent.action != WriteAction::Touch || parties.primaries.contains(&node.uid);
     let Some((state, steps)) = started.filter(|_| may_coordinate) else {
         let ValidatedWrite { cluster, verb, key, quorum, started, .. } = &write;
         return Err(too_few_replicas(cluster, (verb, key), &parties, quorum.needed, *started));
     };
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
-        let stored = value::keep(write.compression, sent.clone(), write.deadline).await?;
+        let stored =
+            value::encode_for_storage(write.compression, sent.clone(), write.deadline).await?;
         write.intent.record.value = Some(stored);
     }
     if write.intent.needs_read() {
@@ -278,28 +283,28 @@ async fn coordinate_here(
         let (key, intent) = (write.key.clone(), write.intent.clone());
         let fresh_actor = Actor(clock::random_u64());
         let (mut prepared, synced) =
-            node.store.coordinate(key, intent, state.stands_in_for(), clock::now_ms(), fresh_actor);
+            node.store.coordinate(key, intent, state.fallback_for(), clock::now_ms(), fresh_actor);
         match tokio::time::timeout_at(write.deadline.into(), &mut prepared).await {
             Ok(Ok(Ok(prepared))) => break (prepared, synced),
             // Only an intent without a read is rejected this way, so the loop repeats at most once.
-            Ok(Ok(Err(StoreError::Refused(WriteRefused::NeedsRead)))) => {
+            Ok(Ok(Err(StoreError::Refused(WriteRejection::NeedsRead)))) => {
                 Box::pin(write.read_reachable(node, &parties)).await?;
             }
-            Ok(Ok(Err(StoreError::Refused(WriteRefused::NotOneValue(values))))) => {
-                return Err(errors::not_one_value(write.key.bytes(), values));
+            Ok(Ok(Err(StoreError::Refused(WriteRejection::NotOneValue(values))))) => {
+                return Err(errors::touch_requires_one_value(write.key.bytes(), values));
             }
-            Ok(Ok(Err(StoreError::Refused(WriteRefused::NoNumber)))) => {
+            Ok(Ok(Err(StoreError::Refused(WriteRejection::NotANumber)))) => {
                 return Err(errors::not_a_number(write.key.bytes()));
             }
             Ok(Ok(Err(error))) => return Err(store_failure(&error)),
             Ok(Err(_)) => return Err(errors::storage_dropped()),
             Err(_) => {
                 let applied = Box::pin(async { Vec::from_iter(prepared.await) });
-                let plans = vec![Plan { write, parties, state, steps }];
+                let plans = vec![WritePlan { write, parties, state, steps }];
                 return Err(replication::abandon(node, plans, applied).remove(0));
             }
         }
     };
-    let plan = Plan { write, parties, state, steps };
+    let plan = WritePlan { write, parties, state, steps };
     replication::replicate(node, plan, prepared, replication::local_sync(synced)).await
 }

@@ -5,24 +5,26 @@
 //! that does not reach its quorum at the first attempt is split into single writes.
 
 use super::write::ValidatedWrite;
-use super::{mark_silent, wire_dot};
+use super::{mark_timed_out, wire_dot};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up;
 use kvd_cluster::node::lane::{CallError, Lane};
-use kvd_cluster::node::{Known, Node};
-use kvd_cluster::replica::{hint_on, is_of_layout, keep_hint_here, merge_many_on, write_on};
+use kvd_cluster::node::{KnownLayouts, Node};
+use kvd_cluster::replica::{
+    is_layout_error, merge_many_remote, store_hint_local, store_hint_remote, write_remote,
+};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::history::Coverage;
-use kvd_core::placement::preference::Parties;
+use kvd_core::placement::preference::ReplicaSets;
 use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{Object, Rank};
-use kvd_net::errors::{self, Failure, Unmet};
+use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
-use kvd_storage::{Answer, Made, Prepared};
+use kvd_storage::{Completion, PrepareResult, PreparedWrite};
 use proto::v1::{self, Outcome, ReplicaAnswer, WriteReply, replica_answer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -51,24 +53,24 @@ type Ack = (Uid, Result<Option<Rank>, CallError>);
 
 /// A write that has enough nodes for its quorum, and that this node has not applied yet.
 #[derive(Clone)]
-pub(crate) struct Plan {
+pub(crate) struct WritePlan {
     pub(crate) write: ValidatedWrite,
-    pub(crate) parties: Parties,
+    pub(crate) parties: ReplicaSets,
     pub(crate) state: Write,
     pub(crate) steps: Vec<WriteStep>,
 }
 
 /// The result of [`replicate_batch`] for one put.
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
-pub(crate) enum Batched {
+pub(crate) enum BatchedPutResult {
     /// The put reached its quorum.
     Acknowledged(WriteReply),
     /// The put must continue with [`replicate`], so that it is not applied a second time.
-    Unfinished(Box<(Plan, Prepared, LocalSync)>),
+    Unfinished(Box<(WritePlan, PreparedWrite, LocalSync)>),
 }
 
 /// Makes the store's sync result available to several waiters.
-pub(crate) fn local_sync(synced: Answer<()>) -> LocalSync {
+pub(crate) fn local_sync(synced: Completion<()>) -> LocalSync {
     let synced = synced.map(|result| match result {
         Ok(result) => result.map_err(|error| CallError::Lost(error.to_string())),
         Err(_) => Err(CallError::Lost("storage stopped".into())),
@@ -81,7 +83,7 @@ pub(crate) fn local_sync(synced: Answer<()>) -> LocalSync {
 pub(crate) async fn start(
     node: &Node,
     write: &mut ValidatedWrite,
-    parties: &mut Parties,
+    parties: &mut ReplicaSets,
 ) -> Result<Option<(Write, Vec<WriteStep>)>, Failure> {
     loop {
         match Write::start(write.spec(node, parties)) {
@@ -90,7 +92,7 @@ pub(crate) async fn start(
             Err(_) => tokio::time::sleep(CONNECT_POLL_INTERVAL).await,
         }
         write.adopt_layout(node.cluster()?);
-        *parties = write.parties()?;
+        *parties = write.replica_sets()?;
     }
 }
 
@@ -98,8 +100,8 @@ pub(crate) async fn start(
 /// remaining replicas in the background.
 pub(crate) fn replicate(
     node: &Arc<Node>,
-    plan: Plan,
-    mut prepared: Prepared,
+    plan: WritePlan,
+    mut prepared: PreparedWrite,
     local: LocalSync,
 ) -> impl Future<Output = Result<WriteReply, Failure>> + use<> {
     let mut this = Replication::new(node, plan);
@@ -109,7 +111,7 @@ pub(crate) fn replicate(
             Ok(()) => Ok(this.reply(&prepared)),
             Err(failure) if failure.outcome() == Outcome::Unknown => Err(failure),
             // The write is already stored on this node, whatever caused the failure.
-            Err(failure) => Err(errors::in_doubt(failure)),
+            Err(failure) => Err(errors::mark_outcome_unknown(failure)),
         };
         this.finish_in_background();
         result
@@ -120,14 +122,14 @@ pub(crate) fn replicate(
 /// order. No plan may [use fallbacks](Write::may_use_fallbacks).
 pub(crate) async fn replicate_batch(
     node: &Arc<Node>,
-    puts: Vec<(Plan, Prepared)>,
+    puts: Vec<(WritePlan, PreparedWrite)>,
     local: LocalSync,
-) -> Vec<Batched> {
-    let Some((Plan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
+) -> Vec<BatchedPutResult> {
+    let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
     let mut by_quorum = BTreeMap::<(Vec<Uid>, u8), Vec<usize>>::new();
-    for (index, (Plan { parties, .. }, _)) in puts.iter().enumerate() {
-        let mut replicas = parties.homes.clone();
+    for (index, (WritePlan { parties, .. }, _)) in puts.iter().enumerate() {
+        let mut replicas = parties.primaries.clone();
         replicas.sort_unstable();
         by_quorum.entry((replicas, parties.write[0].needed)).or_default().push(index);
     }
@@ -153,7 +155,7 @@ pub(crate) async fn replicate_batch(
         let (keys, objects): (Vec<Key>, Vec<Bytes>) = members.iter().map(entry).unzip();
         let cluster = Arc::clone(&cluster);
         let call = async move {
-            merge_many_on(&cluster, replica, &keys, objects, deadline).await.map(Arc::from)
+            merge_many_remote(&cluster, replica, &keys, objects, deadline).await.map(Arc::from)
         };
         calls.insert(replica, call.boxed().shared());
     }
@@ -163,7 +165,7 @@ pub(crate) async fn replicate_batch(
     let is_current = node.cluster().is_ok_and(|now| now.digest == cluster.digest);
     let mut is_acknowledged = vec![false; puts.len()];
     for ((mut group, end), members) in groups.into_iter().zip(ends).zip(by_quorum.values()) {
-        if is_current && matches!(end, End::Met) {
+        if is_current && matches!(end, AttemptOutcome::Met) {
             members.iter().for_each(|index| is_acknowledged[*index] = true);
             // Store hints before responding, so that a bulk load cannot queue them faster than they
             // are stored.
@@ -183,8 +185,8 @@ pub(crate) async fn replicate_batch(
     let results = puts.into_iter().zip(is_acknowledged).zip(newer_ranks);
     let results =
         results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
-            true => Batched::Acknowledged(brief_reply(&plan.write, &prepared, rank)),
-            false => Batched::Unfinished(Box::new((plan, prepared, local.clone()))),
+            true => BatchedPutResult::Acknowledged(brief_reply(&plan.write, &prepared, rank)),
+            false => BatchedPutResult::Unfinished(Box::new((plan, prepared, local.clone()))),
         });
     results.collect()
 }
@@ -193,8 +195,8 @@ pub(crate) async fn replicate_batch(
 /// `applied` yields their objects later, they are kept as hints for the other replicas.
 pub(crate) fn abandon(
     node: &Arc<Node>,
-    plans: Vec<Plan>,
-    applied: BoxFuture<'static, Vec<Made>>,
+    plans: Vec<WritePlan>,
+    applied: BoxFuture<'static, Vec<PrepareResult>>,
 ) -> Vec<Failure> {
     let (mut failures, mut writes) = (Vec::new(), Vec::new());
     for plan in plans {
@@ -204,19 +206,19 @@ pub(crate) fn abandon(
         failures.push(late.quorum_unmet());
         writes.push(late);
     }
-    node.spawn_here(async move {
+    node.spawn_on_current(async move {
         for (mut late, applied) in writes.into_iter().zip(applied.await) {
             let Ok(prepared) = applied else { continue };
             late.object = prepared.encoded;
             let steps = mem::take(&mut late.steps).into_iter().chain(late.state.expire());
-            late.execute(steps.filter(|step| matches!(step, WriteStep::KeepHint(_))).collect());
+            late.execute(steps.filter(|step| matches!(step, WriteStep::StoreHint(_))).collect());
         }
     });
     failures
 }
 
 /// The result of one attempt.
-enum End {
+enum AttemptOutcome {
     /// W nodes of every replica set have the write on disk.
     Met,
     /// Too many nodes failed, or the deadline passed.
@@ -239,7 +241,7 @@ struct Replication {
     write: ValidatedWrite,
     replicas: Vec<Uid>,
     /// The layouts that the current attempt is based on.
-    known: Known,
+    known: KnownLayouts,
     state: Write,
     /// The steps that the next attempt starts with.
     steps: Vec<WriteStep>,
@@ -264,12 +266,12 @@ struct Replication {
 
 impl Replication {
     /// Creates the replication state. It is boxed because it is large and moves between futures.
-    fn new(node: &Arc<Node>, Plan { write, parties, state, steps }: Plan) -> Box<Self> {
+    fn new(node: &Arc<Node>, WritePlan { write, parties, state, steps }: WritePlan) -> Box<Self> {
         Box::new(Self {
             node: Arc::clone(node),
-            known: write.known(&parties),
+            known: write.known_layouts(&parties),
             write,
-            replicas: parties.homes,
+            replicas: parties.primaries,
             state,
             steps,
             object: Bytes::new(),
@@ -290,11 +292,11 @@ impl Replication {
         self.await_local(local.clone());
         loop {
             let newer_layout_at = match self.run().await {
-                End::Met => return Ok(()),
-                End::Stale(replica) => replica,
-                End::Unmet => match self.await_recovery().await {
+                AttemptOutcome::Met => return Ok(()),
+                AttemptOutcome::Stale(replica) => replica,
+                AttemptOutcome::Unmet => match self.await_recovery().await {
                     Some(Recovery::Replica(replica)) => {
-                        self.steps = self.state.is_back(replica);
+                        self.steps = self.state.mark_up(replica);
                         continue;
                     }
                     Some(Recovery::Layout) => None,
@@ -311,7 +313,7 @@ impl Replication {
         &mut self,
         calls: &BTreeMap<Uid, BatchCall>,
         local: &LocalSync,
-    ) -> impl Future<Output = End> + use<'_> {
+    ) -> impl Future<Output = AttemptOutcome> + use<'_> {
         debug_assert!(!self.state.may_use_fallbacks());
         self.await_local(local.clone());
         self.steps.retain(|step| {
@@ -330,19 +332,21 @@ impl Replication {
     }
 
     /// Runs one attempt until its quorum is met or cannot be met.
-    async fn run(&mut self) -> End {
+    async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
         let deadline = tokio::time::sleep_until(self.write.deadline.into());
         tokio::pin!(deadline);
         loop {
             match self.execute(steps) {
-                Some(WriteStep::Answer) if self.covers_current_layout() => return End::Met,
-                Some(WriteStep::Answer) => return End::Stale(None),
-                Some(_) => return End::Unmet,
+                Some(WriteStep::Respond) if self.covers_current_layout() => {
+                    return AttemptOutcome::Met;
+                }
+                Some(WriteStep::Respond) => return AttemptOutcome::Stale(None),
+                Some(_) => return AttemptOutcome::Unmet,
                 None => {}
             }
             if let Some(replica) = self.stale.take() {
-                return End::Stale(Some(replica));
+                return AttemptOutcome::Stale(Some(replica));
             }
             steps = tokio::select! {
                 biased;
@@ -366,16 +370,16 @@ impl Replication {
             tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
             self.write.adopt_layout(self.node.cluster()?);
         }
-        let mut parties = self.write.parties()?;
+        let mut parties = self.write.replica_sets()?;
         let started = start(&self.node, &mut self.write, &mut parties).await?;
         (self.state, self.steps) = started.ok_or_else(|| self.quorum_unmet())?;
-        self.known = self.write.known(&parties);
+        self.known = self.write.known_layouts(&parties);
         let (me, key) = (self.node.uid, &self.write.key);
         if self.write.cluster.history.is_foreign(me, key.keyspace(), key.token()) {
             // This node applied the write, and is no longer a replica of its key.
             self.node.has_stray.store(true, Ordering::Relaxed);
         }
-        (self.replicas, self.stale) = (parties.homes, None);
+        (self.replicas, self.stale) = (parties.primaries, None);
         self.in_flight = FuturesUnordered::new();
         self.sent.clear();
         Ok(())
@@ -384,7 +388,7 @@ impl Replication {
     /// Looks for a way to continue after a failed attempt. It waits only for a new member that is still
     /// connecting, and only while there is time left to report a failure.
     async fn await_recovery(&mut self) -> Option<Recovery> {
-        while self.write.has_half_its_time() {
+        while self.write.has_half_timeout_left() {
             if self.node.cluster().is_ok_and(|now| now.digest != self.write.cluster.digest) {
                 return Some(Recovery::Layout);
             }
@@ -412,11 +416,11 @@ impl Replication {
 
     /// Waits for the remaining replicas until the deadline, and stores hints for those that fail.
     fn finish_in_background(mut self: Box<Self>) {
-        if self.state.is_over() {
+        if self.state.is_finished() {
             return;
         }
         let node = Arc::clone(&self.node);
-        node.spawn_here(async move {
+        node.spawn_on_current(async move {
             kvd_runtime::panics::inject("background", self.write.key.bytes());
             let deadline = self.write.deadline.into();
             while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
@@ -437,7 +441,7 @@ impl Replication {
                 self.outranked_by = self.outranked_by.max(newer);
                 self.state.ack(from)
             }
-            Err(error) if is_of_layout(&error) => {
+            Err(error) if is_layout_error(&error) => {
                 self.stale = Some(from);
                 Vec::new()
             }
@@ -451,9 +455,9 @@ impl Replication {
         for step in steps {
             match step {
                 WriteStep::Send(to) => self.send(to),
-                WriteStep::SendHinted { to, home } => self.send_to_fallback(to, home),
-                WriteStep::KeepHint(replica) => self.keep_hint(replica),
-                WriteStep::Answer | WriteStep::Fail => end = Some(step),
+                WriteStep::SendHinted { to, primary: home } => self.send_to_fallback(to, home),
+                WriteStep::StoreHint(replica) => self.store_hint(replica),
+                WriteStep::Respond | WriteStep::Fail => end = Some(step),
             }
         }
         end
@@ -465,7 +469,7 @@ impl Replication {
         let (deadline, known) = (self.write.deadline, Some(self.known.clone()));
         self.sent.insert(to);
         self.in_flight.push(Box::pin(async move {
-            (to, write_on(&cluster, (Lane::Requests, to), &key, object, known, deadline).await)
+            (to, write_remote(&cluster, (Lane::Requests, to), &key, object, known, deadline).await)
         }));
     }
 
@@ -474,12 +478,17 @@ impl Replication {
         let (object, deadline) = (self.object.clone(), self.write.deadline);
         self.sent.insert(to);
         self.in_flight.push(Box::pin(async move {
-            (to, hint_on(&cluster, to, replica, &key, object, deadline).await.map(|()| None))
+            (
+                to,
+                store_hint_remote(&cluster, to, replica, &key, object, deadline)
+                    .await
+                    .map(|()| None),
+            )
         }));
     }
 
     /// Stores hints in the background, because they do not count toward W.
-    fn keep_hint(&mut self, replica: Uid) {
+    fn store_hint(&mut self, replica: Uid) {
         if let Some(deferred) = &mut self.deferred_hints {
             return deferred.push(replica);
         }
@@ -488,12 +497,12 @@ impl Replication {
             false => self.batch.clone(),
         };
         let node = Arc::clone(&self.node);
-        self.node.spawn_here(async move { store_hints(&node, replica, &objects).await });
+        self.node.spawn_on_current(async move { store_hints(&node, replica, &objects).await });
     }
 
-    fn reply(&self, prepared: &Prepared) -> WriteReply {
+    fn reply(&self, prepared: &PreparedWrite) -> WriteReply {
         let (cluster, acked) = (&self.write.cluster, self.state.acked());
-        let explain = self.write.explain || self.node.intake.slow.is_slow(self.write.started);
+        let explain = self.write.explain || self.node.admission.slow.is_slow(self.write.started);
         let quorum = v1::Quorum {
             n: self.write.quorum.n.into(),
             needed: self.write.quorum.needed.into(),
@@ -526,7 +535,10 @@ impl Replication {
                     (Verdict::Failed, store_error.clone())
                 }
                 None if self.sent.contains(uid) => (Verdict::Pending, None),
-                None => (Verdict::NotAsked, peer.filter(|p| !p.takes_puts()).map(|p| p.why_not())),
+                None => (
+                    Verdict::NotAsked,
+                    peer.filter(|p| !p.accepts_puts()).map(|p| p.unavailable_reason()),
+                ),
             };
             ReplicaAnswer {
                 node: self.write.cluster.name_of(*uid),
@@ -541,8 +553,8 @@ impl Replication {
 
     fn quorum_unmet(&self) -> Failure {
         let mut replicas = self.replica_statuses();
-        mark_silent(&mut replicas, self.write.started, self.write.deadline);
-        errors::quorum_unmet(Unmet {
+        mark_timed_out(&mut replicas, self.write.started, self.write.deadline);
+        errors::quorum_unmet(UnmetQuorum {
             verb: self.write.verb,
             key: self.write.key.bytes(),
             quorum: ("W", self.write.quorum.needed),
@@ -556,10 +568,10 @@ impl Replication {
 
 /// Builds a reply without quorum details. `newer_rank` is the highest rank of a newer remote write,
 /// or 0.
-fn brief_reply(write: &ValidatedWrite, prepared: &Prepared, newer_rank: u64) -> WriteReply {
+fn brief_reply(write: &ValidatedWrite, prepared: &PreparedWrite, newer_rank: u64) -> WriteReply {
     let outranked_by = prepared.outranked_by.map_or(0, |rank| rank.0).max(newer_rank);
     WriteReply {
-        context: write.cluster.sealer.seal_seen(&write.key, &prepared.context),
+        context: write.cluster.sealer.seal_context(&write.key, &prepared.context),
         dot: Some(wire_dot(prepared.dot)),
         siblings: prepared.siblings,
         outranked_by: if write.is_above { 0 } else { outranked_by },
@@ -574,7 +586,7 @@ async fn store_hints(node: &Node, replica: Uid, objects: &[(Key, Bytes)]) {
         let mut stored = FuturesUnordered::new();
         for (key, object) in chunk {
             let object = Object::decode(object.clone());
-            stored.extend(object.map(|object| keep_hint_here(node, replica, key, object)));
+            stored.extend(object.map(|object| store_hint_local(node, replica, key, object)));
         }
         while let Some(result) = stored.next().await {
             if let Err(failure) = result {

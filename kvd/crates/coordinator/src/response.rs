@@ -5,51 +5,51 @@ use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_core::key::Key;
 use kvd_core::value::Value;
-use kvd_core::version::context::Sealer;
-use kvd_core::version::object::{Object, Scope, Visible};
+use kvd_core::version::context::ContextSealer;
+use kvd_core::version::object::{ContextScope, Object, VisibleValue};
 use kvd_storage::record::value_checksum;
 use proto::v1::Sibling;
 
 /// The reason for reading a key, which determines the scope of the returned context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Purpose {
+pub(super) enum ReadPurpose {
     /// The values are returned to a client.
     Show,
     /// The context is needed for a write that replaces all values.
     Replace,
 }
 
-impl Purpose {
+impl ReadPurpose {
     /// Returns the versions that the context of such a read covers.
-    pub(super) fn scope(self, now_ms: u64) -> Scope {
+    pub(super) fn scope(self, now_ms: u64) -> ContextScope {
         match self {
-            Self::Show => Scope::VisibleAt(now_ms),
-            Self::Replace => Scope::Everything,
+            Self::Show => ContextScope::VisibleAt(now_ms),
+            Self::Replace => ContextScope::Everything,
         }
     }
 }
 
 /// Returns the values that a client sees at `now_ms`.
-pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<Visible> {
+pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<VisibleValue> {
     object.visible(now_ms, |sum| value_checksum(key.bytes(), Some(sum)))
 }
 
 /// Builds one sibling of a response. `value` is its decompressed bytes, or empty if those were not
 /// requested.
 pub(super) fn sibling(
-    (node, sealer): (&Node, &Sealer),
+    (node, sealer): (&Node, &ContextSealer),
     key: &Key,
-    shown: &Visible,
+    shown: &VisibleValue,
     value: Bytes,
 ) -> Sibling {
-    let Visible { dot, record, is_counter, context } = shown;
+    let VisibleValue { dot, record, is_counter, context } = shown;
     Sibling {
         value,
         dot: Some(wire_dot(*dot)),
         written_at_ms: dot.counter.ms(),
         checksum: record.checksum,
-        context: sealer.seal_seen(key, context),
-        expires_at_ms: record.ends_ms.unwrap_or(0),
+        context: sealer.seal_context(key, context),
+        expires_at_ms: record.expires_at_ms.unwrap_or(0),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: 0,
         is_counter: *is_counter,

@@ -13,7 +13,7 @@ use std::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
 
 /// Minimum size of a value for which compression is attempted. Shorter values gain nothing from it.
-pub const TRIED_BYTES_MIN: usize = 64;
+pub const COMPRESS_BYTES_MIN: usize = 64;
 
 /// The zstd compression level, out of 22. Level 3 takes 50% longer and does not make JSON records
 /// any smaller.
@@ -35,13 +35,13 @@ thread_local! {
 /// The error returned when stored bytes do not decompress to their declared length.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stored bytes do not decompress to the declared length")]
-pub struct NotCompressed;
+pub struct DecompressError;
 
 /// Compresses a value for storage, or leaves it uncompressed if that would save less than 1/8 of
 /// its size.
 pub fn compress(codec: Codec, value: &Bytes) -> Value {
     let plain = || Value::Plain(value.clone());
-    if value.len() < TRIED_BYTES_MIN {
+    if value.len() < COMPRESS_BYTES_MIN {
         return plain();
     }
     let compressed = match codec {
@@ -61,7 +61,7 @@ pub fn compress(codec: Codec, value: &Bytes) -> Value {
 
 /// Returns the original bytes of a stored value. The output never exceeds the declared length,
 /// whatever the compressed data contains.
-pub fn restore(value: &Value) -> Result<Bytes, NotCompressed> {
+pub fn decompress(value: &Value) -> Result<Bytes, DecompressError> {
     let Value::Compressed { codec, bytes, length } = value else {
         return Ok(value.stored().clone());
     };
@@ -71,19 +71,23 @@ pub fn restore(value: &Value) -> Result<Bytes, NotCompressed> {
         Codec::Zstd => ZSTD_DECOMPRESSOR
             .with_borrow_mut(|zstd| zstd.as_mut()?.decompress_to_buffer(bytes, &mut out[..]).ok()),
     };
-    if written == Some(out.len()) { Ok(out.into()) } else { Err(NotCompressed) }
+    if written == Some(out.len()) { Ok(out.into()) } else { Err(DecompressError) }
 }
 
 /// Converts a client's value to its stored form, compressing it if the keyspace has a codec.
-pub async fn keep(codec: Option<Codec>, value: Bytes, deadline: Instant) -> Result<Value, Failure> {
+pub async fn encode_for_storage(
+    codec: Option<Codec>,
+    value: Bytes,
+    deadline: Instant,
+) -> Result<Value, Failure> {
     match codec {
         None => Ok(Value::Plain(value)),
-        Some(codec) => within(deadline, value.len(), move || compress(codec, &value)).await,
+        Some(codec) => run_or_offload(deadline, value.len(), move || compress(codec, &value)).await,
     }
 }
 
 /// Decompresses and verifies the values of `records`. A tombstone yields empty bytes.
-pub async fn show(
+pub async fn decode_all(
     key: &Key,
     records: Vec<Record>,
     deadline: Instant,
@@ -92,25 +96,27 @@ pub async fn show(
     let compressed = compressed.filter(|value| value.codec().is_some());
     let bytes = compressed.map(Value::length).sum();
     let key = key.clone();
-    within(deadline, bytes, move || records.iter().map(|record| prove(&key, record)).collect())
-        .await?
+    run_or_offload(deadline, bytes, move || {
+        records.iter().map(|record| decode_verified(&key, record)).collect()
+    })
+    .await?
 }
 
 /// Decompresses the value of `record` and verifies it against the checksum computed when it was
 /// written.
-pub fn prove(key: &Key, record: &Record) -> Result<Bytes, Failure> {
+pub fn decode_verified(key: &Key, record: &Record) -> Result<Bytes, Failure> {
     let Some(value) = &record.value else { return Ok(Bytes::new()) };
-    match restore(value) {
+    match decompress(value) {
         Ok(value) if value_checksum(key.bytes(), Some(&value)) == record.checksum => Ok(value),
         _ => {
-            let key = errors::key_text(key.bytes());
+            let key = errors::format_key(key.bytes());
             Err(errors::internal(format!("corrupt value for key {key}: integrity check failed")))
         }
     }
 }
 
 /// Runs `work` inline if `bytes` is small, and otherwise on a blocking thread with a deadline.
-pub async fn within<T: Send + 'static>(
+pub async fn run_or_offload<T: Send + 'static>(
     deadline: Instant,
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -120,8 +126,12 @@ pub async fn within<T: Send + 'static>(
     }
     match tokio::time::timeout_at(deadline.into(), tokio::task::spawn_blocking(work)).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(_)) => Err(errors::internal("the task that compresses or decompresses a large value was aborted")),
-        Err(_) => Err(errors::overloaded("the deadline expired while compressing or decompressing a value")),
+        Ok(Err(_)) => Err(errors::internal(
+            "the task that compresses or decompresses a large value was aborted",
+        )),
+        Err(_) => Err(errors::overloaded(
+            "the deadline expired while compressing or decompressing a value",
+        )),
     }
 }
 
@@ -148,73 +158,79 @@ mod tests {
         std::iter::repeat_with(step).take(length).collect()
     }
 
-    fn declared(value: &Value, length: u32) -> Value {
+    fn with_declared_length(value: &Value, length: u32) -> Value {
         let codec = value.codec().expect("the value is compressed");
         Value::Compressed { codec, bytes: value.stored().clone(), length }
     }
 
     #[test]
-    fn what_compresses_is_stored_compressed_and_what_does_not_as_it_is() {
+    fn only_compressible_values_are_stored_compressed() {
         for codec in CODECS {
-            for length in [TRIED_BYTES_MIN, 1000, 1 << 20] {
-                let kept = compress(codec, &text(length));
-                assert_eq!((kept.codec(), kept.length()), (Some(codec), length));
-                assert_eq!(restore(&kept), Ok(text(length)));
+            for length in [COMPRESS_BYTES_MIN, 1000, 1 << 20] {
+                let stored = compress(codec, &text(length));
+                assert_eq!((stored.codec(), stored.length()), (Some(codec), length));
+                assert_eq!(decompress(&stored), Ok(text(length)));
             }
-            for value in [Bytes::new(), text(TRIED_BYTES_MIN - 1), noise(64), noise(1 << 20)] {
+            for value in [Bytes::new(), text(COMPRESS_BYTES_MIN - 1), noise(64), noise(1 << 20)] {
                 assert_eq!(compress(codec, &value), Value::Plain(value));
             }
         }
     }
 
     #[test]
-    fn an_eighth_must_be_saved() {
+    fn compression_must_save_at_least_one_eighth() {
         for codec in CODECS {
             let mixed =
                 |zeros: usize| Bytes::from([&vec![0; zeros], &noise(8192 - zeros)[..]].concat());
             assert_eq!(compress(codec, &mixed(900)).codec(), None, "{codec:?}");
-            let kept = compress(codec, &mixed(1400));
-            assert!(kept.stored().len() <= 8192 / 8 * 7, "{codec:?}");
-            assert_eq!(kept.codec(), Some(codec));
+            let stored = compress(codec, &mixed(1400));
+            assert!(stored.stored().len() <= 8192 / 8 * 7, "{codec:?}");
+            assert_eq!(stored.codec(), Some(codec));
         }
     }
 
     #[test]
-    fn a_value_never_unfolds_to_more_or_less_than_it_says() {
+    fn decompressed_length_must_match_declared_length() {
         for codec in CODECS {
-            let kept = compress(codec, &vec![0; 8 << 20].into());
-            assert!(kept.stored().len() < 100_000, "the test value must be a decompression bomb");
-            assert_eq!(restore(&declared(&kept, 1 << 20)), Err(NotCompressed));
-            assert_eq!(restore(&declared(&kept, (8 << 20) - 1)), Err(NotCompressed));
-            assert_eq!(restore(&declared(&kept, (8 << 20) + 1)), Err(NotCompressed));
+            let stored = compress(codec, &vec![0; 8 << 20].into());
+            assert!(stored.stored().len() < 100_000, "the test value must be a decompression bomb");
+            assert_eq!(decompress(&with_declared_length(&stored, 1 << 20)), Err(DecompressError));
+            assert_eq!(
+                decompress(&with_declared_length(&stored, (8 << 20) - 1)),
+                Err(DecompressError)
+            );
+            assert_eq!(
+                decompress(&with_declared_length(&stored, (8 << 20) + 1)),
+                Err(DecompressError)
+            );
         }
     }
 
     #[test]
-    fn a_value_that_is_not_what_was_put_is_never_shown() {
-        let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
+    fn corrupt_value_is_never_returned() {
+        let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
         let checksum = value_checksum(key.bytes(), Some(&text(1000)));
-        let shown = |value| {
+        let decoded = |value| {
             let record = Record {
                 value: Some(value),
                 request: RequestId(1),
                 checksum,
                 rank: None,
-                ends_ms: None,
+                expires_at_ms: None,
             };
-            prove(&key, &record).map_err(|failure| failure.code())
+            decode_verified(&key, &record).map_err(|failure| failure.code())
         };
         for codec in CODECS {
-            assert_eq!(shown(compress(codec, &text(1000))), Ok(text(1000)));
-            assert_eq!(shown(compress(codec, &text(1001))), Err(ErrorCode::Internal));
-            let kept = compress(codec, &text(1000));
-            for bit in 0..kept.stored().len() * 8 {
-                let mut bytes = kept.stored().to_vec();
+            assert_eq!(decoded(compress(codec, &text(1000))), Ok(text(1000)));
+            assert_eq!(decoded(compress(codec, &text(1001))), Err(ErrorCode::Internal));
+            let stored = compress(codec, &text(1000));
+            for bit in 0..stored.stored().len() * 8 {
+                let mut bytes = stored.stored().to_vec();
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 let flipped = Value::Compressed { codec, bytes: bytes.into(), length: 1000 };
                 // The codec may ignore some bits, but any value that is returned must be the
                 // original.
-                if let Ok(value) = shown(flipped) {
+                if let Ok(value) = decoded(flipped) {
                     assert_eq!(value, text(1000), "{codec:?}, bit {bit}");
                 }
             }
@@ -222,30 +238,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_values_go_another_way_and_come_to_the_same() {
-        let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
+    async fn inline_and_offloaded_values_round_trip() {
+        let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
         let later = kvd_runtime::clock::now() + std::time::Duration::from_secs(60);
         for value in [text(100), text(INLINE_BYTES_MAX * 2), noise(INLINE_BYTES_MAX * 2)] {
             for codec in [None, Some(Codec::Lz4), Some(Codec::Zstd)] {
-                let kept = keep(codec, value.clone(), later).await.unwrap();
+                let stored = encode_for_storage(codec, value.clone(), later).await.unwrap();
                 let checksum = value_checksum(key.bytes(), Some(&value));
                 let record = Record {
-                    value: Some(kept),
+                    value: Some(stored),
                     request: RequestId(1),
                     checksum,
                     rank: None,
-                    ends_ms: None,
+                    expires_at_ms: None,
                 };
                 let tombstone = Record { value: None, ..record.clone() };
-                let shown = show(&key, vec![record, tombstone], later).await.unwrap();
-                assert_eq!(shown, [value.clone(), Bytes::new()]);
+                let decoded = decode_all(&key, vec![record, tombstone], later).await.unwrap();
+                assert_eq!(decoded, [value.clone(), Bytes::new()]);
             }
         }
     }
 
     proptest! {
         #[test]
-        fn every_value_comes_back(
+        fn compression_round_trips(
             chunks in prop::collection::vec((any::<u8>(), 1usize..300, any::<bool>()), 0..60)
         ) {
             let runs = chunks.iter().map(|&(byte, length, same)| match same {
@@ -254,37 +270,37 @@ mod tests {
             });
             let value = Bytes::from(runs.collect::<Vec<_>>().concat());
             for codec in CODECS {
-                let kept = compress(codec, &value);
-                prop_assert!(kept.stored().len() <= value.len());
-                prop_assert_eq!(restore(&kept), Ok(value.clone()));
+                let stored = compress(codec, &value);
+                prop_assert!(stored.stored().len() <= value.len());
+                prop_assert_eq!(decompress(&stored), Ok(value.clone()));
             }
         }
 
         #[test]
-        fn random_bytes_come_to_the_length_they_say_or_to_an_error(
+        fn random_bytes_decompress_to_declared_length_or_fail(
             bytes in prop::collection::vec(any::<u8>(), 0..300), length in 0u32..10_000
         ) {
             for codec in CODECS {
                 let value = Value::Compressed { codec, bytes: bytes.clone().into(), length };
-                match restore(&value) {
+                match decompress(&value) {
                     Ok(restored) => prop_assert_eq!(restored.len(), length as usize),
-                    Err(NotCompressed) => prop_assert!(length > 0 || !bytes.is_empty()),
+                    Err(DecompressError) => prop_assert!(length > 0 || !bytes.is_empty()),
                 }
             }
         }
 
         #[test]
-        fn damaged_bytes_never_panic(
+        fn corrupt_compressed_bytes_never_panic(
             spots in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
         ) {
             for codec in CODECS {
-                let kept = compress(codec, &[text(2000), noise(300)].concat().into());
-                let mut bytes = kept.stored().to_vec();
+                let stored = compress(codec, &[text(2000), noise(300)].concat().into());
+                let mut bytes = stored.stored().to_vec();
                 for (spot, byte) in &spots {
                     *spot.get_mut(&mut bytes) = *byte;
                 }
-                let length = kept.length() as u32;
-                let restored = restore(&Value::Compressed { codec, bytes: bytes.into(), length });
+                let length = stored.length() as u32;
+                let restored = decompress(&Value::Compressed { codec, bytes: bytes.into(), length });
                 prop_assert!(restored.is_err() || restored.is_ok_and(|r| r.len() == 2300));
             }
         }

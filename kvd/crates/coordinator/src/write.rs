@@ -4,20 +4,20 @@ use super::ttl::ttl_ms;
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Known, Node, deadline};
+use kvd_cluster::node::{Cluster, KnownLayouts, Node, deadline};
 use kvd_cluster::replica::corrupt;
 use kvd_cluster::replica::selection::rank;
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_core::placement::layout::{Conflicts, Keyspace, Mode};
-use kvd_core::placement::preference::{self, Parties};
-use kvd_core::quorum::route::{self, Writer};
+use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Mode};
+use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
-use kvd_core::version::object::{Action, Intent, Rank, Record};
-use kvd_net::errors::{self, Failure, Unmet};
+use kvd_core::version::object::{Rank, Record, WriteAction, WriteIntent};
+use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
 use kvd_storage::record::value_checksum;
 use proto::v1::{
@@ -66,9 +66,9 @@ pub(crate) enum ClientWrite {
 
 /// A uniform view of a write. A field that the request does not have is empty.
 #[derive(Clone, Copy)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct WriteFields<'a> {
     pub(crate) verb: &'static str,
-    pub(crate) action: Action,
+    pub(crate) action: WriteAction,
     pub(crate) keyspace: &'a str,
     pub(crate) key: &'a Bytes,
     /// The value to write, which is `None` only for a delete.
@@ -85,14 +85,15 @@ pub(crate) struct Fields<'a> {
     pub(crate) explain: bool,
 }
 
-impl Fields<'_> {
+impl WriteFields<'_> {
     pub(crate) fn value_len(&self) -> usize {
         self.value.map_or(0, Bytes::len)
     }
 
     /// Checks the key and the size of the value against the keyspace, and returns the key.
     pub(crate) fn validate_record(&self, keyspace: &Keyspace) -> Result<Key, Failure> {
-        let key = Key::new(keyspace.id(), self.key.clone()).map_err(|error| errors::key(&error))?;
+        let key = Key::new(keyspace.id(), self.key.clone())
+            .map_err(|error| errors::invalid_key(&error))?;
         let (bytes, max) = (self.value_len(), keyspace.value_bytes_max);
         if bytes > max as usize {
             return Err(errors::value_too_large(bytes, max, &keyspace.name));
@@ -101,11 +102,11 @@ impl Fields<'_> {
     }
 
     pub(crate) fn parse_request_id(&self) -> Result<RequestId, Failure> {
-        if self.action == Action::Touch {
+        if self.action == WriteAction::Touch {
             return Ok(RequestId::default());
         }
         RequestId::from_slice(self.request_id).ok_or_else(|| {
-            errors::argument("invalid request ID", "a request ID must be 16 bytes or empty")
+            errors::invalid_argument("invalid request ID", "a request ID must be 16 bytes or empty")
         })
     }
 }
@@ -124,7 +125,7 @@ pub(crate) struct ValidatedWrite {
     /// The mode, if the request overrides it.
     strict: Option<bool>,
     pub(crate) compression: Option<Codec>,
-    pub(crate) intent: Intent,
+    pub(crate) intent: WriteIntent,
     /// See [`Precedence::is_above`].
     pub(crate) is_above: bool,
     pub(crate) explain: bool,
@@ -140,7 +141,7 @@ impl ClientWrite {
             Some(coordinate_call::Write::Delete(delete)) => Self::Delete(delete),
             Some(coordinate_call::Write::Add(add)) => Self::Add(add),
             Some(coordinate_call::Write::Touch(touch)) => Self::Touch(touch),
-            None => return Err(errors::argument("the forwarded write is empty", "")),
+            None => return Err(errors::invalid_argument("the forwarded write is empty", "")),
         };
         Ok((request, Precedence { rank: call.rank, is_above: call.is_above }))
     }
@@ -190,8 +191,8 @@ impl ClientWrite {
         context: Bytes,
         write: &mut ValidatedWrite,
     ) -> Result<(), Failure> {
-        let seen = write.cluster.sealer.open_seen(&write.key, &context);
-        write.intent.context = Some(seen.map_err(|error| errors::context(&error))?);
+        let seen = write.cluster.sealer.open_context(&write.key, &context);
+        write.intent.context = Some(seen.map_err(|error| errors::invalid_context(&error))?);
         self.set_context(context);
         Ok(())
     }
@@ -206,15 +207,15 @@ impl ClientWrite {
 
     /// Adds the context and the request ID for a retry to a failure whose outcome is unknown.
     pub(crate) fn with_retry_details(&self, failure: Failure) -> Failure {
-        let Fields { context, request_id, .. } = self.fields();
-        errors::to_be_repeated(failure, context.clone(), request_id.clone())
+        let WriteFields { context, request_id, .. } = self.fields();
+        errors::with_retry_info(failure, context.clone(), request_id.clone())
     }
 
-    pub(crate) fn fields(&self) -> Fields<'_> {
+    pub(crate) fn fields(&self) -> WriteFields<'_> {
         static EMPTY: Bytes = Bytes::new();
-        let base = |verb, keyspace, key, timeout_ms| Fields {
+        let base = |verb, keyspace, key, timeout_ms| WriteFields {
             verb,
-            action: Action::Write,
+            action: WriteAction::Write,
             keyspace,
             key,
             value: Some(&EMPTY),
@@ -230,9 +231,9 @@ impl ClientWrite {
             explain: false,
         };
         match self {
-            Self::Put(put) => Fields {
+            Self::Put(put) => WriteFields {
                 verb: if put.adds.is_some() { "add" } else { "put" },
-                action: put.adds.map_or(Action::Write, Action::Add),
+                action: put.adds.map_or(WriteAction::Write, WriteAction::Add),
                 keyspace: &put.keyspace,
                 key: &put.key,
                 value: Some(&put.value),
@@ -247,7 +248,7 @@ impl ClientWrite {
                 timeout_ms: put.timeout_ms,
                 explain: put.explain,
             },
-            Self::Delete(delete) => Fields {
+            Self::Delete(delete) => WriteFields {
                 value: None,
                 context: &delete.context,
                 replace: delete.replace,
@@ -259,15 +260,15 @@ impl ClientWrite {
                 explain: delete.explain,
                 ..base("delete", &delete.keyspace, &delete.key, delete.timeout_ms)
             },
-            Self::Add(add) => Fields {
-                action: Action::Add(add.by),
+            Self::Add(add) => WriteFields {
+                action: WriteAction::Add(add.by),
                 request_id: &add.request_id,
                 retry: add.retry,
                 ttl_ms: add.ttl_ms,
                 ..base("add", &add.keyspace, &add.key, add.timeout_ms)
             },
-            Self::Touch(touch) => Fields {
-                action: Action::Touch,
+            Self::Touch(touch) => WriteFields {
+                action: WriteAction::Touch,
                 ttl_ms: touch.ttl_ms,
                 ..base("touch", &touch.keyspace, &touch.key, touch.timeout_ms)
             },
@@ -283,25 +284,25 @@ impl ClientWrite {
     ) -> Result<ValidatedWrite, Failure> {
         let cluster = node.cluster()?;
         let fields = self.fields();
-        let Fields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
+        let WriteFields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
         let keyspace = cluster.keyspace(fields.keyspace)?.clone();
         let request = fields.parse_request_id()?;
         if fields.only_if != 0 || matches!(self, Self::Add(_)) {
             return Err(errors::not_linearizable(&keyspace.name));
         }
         let key = fields.validate_record(&keyspace)?;
-        if action == Action::Touch && keyspace.ttl_max_ms > 0 {
+        if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {
             // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
             (w, strict) = (Some(keyspace.w.max(keyspace.n / 2 + 1).into()), Some(true));
         }
         let quorum = Quorum::new(keyspace.n, "W", w, keyspace.w);
         let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
-        let seen = cluster.sealer.open_seen(&key, context);
-        let seen = seen.map_err(|error| errors::context(&error))?;
-        let is_lww = keyspace.conflicts == Conflicts::Newest;
-        let is_add = matches!(action, Action::Add(_));
+        let seen = cluster.sealer.open_context(&key, context);
+        let seen = seen.map_err(|error| errors::invalid_context(&error))?;
+        let is_lww = keyspace.conflicts == ConflictPolicy::LastWriteWins;
+        let is_add = matches!(action, WriteAction::Add(_));
         if is_add && is_lww {
-            return Err(errors::no_sums(&keyspace.name));
+            return Err(errors::counters_unsupported(&keyspace.name));
         }
         let ttl = value.map_or(Ok(None), |_| ttl_ms(&keyspace, fields.ttl_ms))?;
         let features = [
@@ -317,10 +318,10 @@ impl ClientWrite {
             request,
             checksum: value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: is_lww.then_some(Rank(precedence.rank)),
-            ends_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
+            expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
-        let intent = Intent {
+        let intent = WriteIntent {
             action,
             context: (!blind_delete).then_some(seen),
             record,
@@ -339,7 +340,7 @@ impl ClientWrite {
             keyspace: keyspace.name,
             intent,
             // A touch has no rank of its own, so a newer write simply wins.
-            is_above: precedence.is_above || action == Action::Touch,
+            is_above: precedence.is_above || action == WriteAction::Touch,
             explain,
             started,
             deadline: deadline(started, fields.timeout_ms),
@@ -379,52 +380,52 @@ impl ValidatedWrite {
 
     /// Returns whether a new member is still connecting and there is time to wait for it.
     pub(crate) fn may_wait_for_new_members(&self) -> bool {
-        self.has_half_its_time() && self.cluster.peers.values().any(|peer| peer.is_new())
+        self.has_half_timeout_left() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
     /// Returns whether more than half of the timeout remains.
-    pub(crate) fn has_half_its_time(&self) -> bool {
+    pub(crate) fn has_half_timeout_left(&self) -> bool {
         self.deadline.saturating_duration_since(clock::now()) > self.started.elapsed()
     }
 
     /// Returns the replica sets of the key under the active layouts.
-    pub(crate) fn parties(&self) -> Result<Parties, Failure> {
+    pub(crate) fn replica_sets(&self) -> Result<ReplicaSets, Failure> {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
-        let parties = preference::parties(&self.cluster.history, keyspace, token, self.w);
+        let parties = preference::replica_sets(&self.cluster.history, keyspace, token, self.w);
         parties.ok_or_else(errors::layout_stale)
     }
 
     /// Returns the layouts that these replica sets are based on.
-    pub(crate) fn known(&self, parties: &Parties) -> Known {
-        Known { newest: self.cluster.layout.id(), sets: parties.sets.clone().into() }
+    pub(crate) fn known_layouts(&self, parties: &ReplicaSets) -> KnownLayouts {
+        KnownLayouts { newest: self.cluster.layout.id(), sets: parties.origins.clone().into() }
     }
 
     /// Returns the inputs to the choice of a coordinator.
     pub(crate) fn writer<'a>(
         &self,
         node: &Node,
-        parties: &'a Parties,
+        parties: &'a ReplicaSets,
         is_forwarded: bool,
-    ) -> Writer<'a> {
-        Writer {
+    ) -> WriteRouting<'a> {
+        WriteRouting {
             me: node.uid,
-            parties,
+            replica_sets: parties,
             mode: self.mode,
             is_blind: self.is_blind_delete(),
             is_forwarded,
-            has_vote: node.vote.is_given(),
+            is_read_eligible: node.read_eligibility.is_eligible(),
             is_leaving: self.cluster.layout.member(node.uid).is_none(),
         }
     }
 
     /// Returns the replicas to forward the write to, in order of preference.
-    pub(crate) fn coordinators(&self, node: &Node, parties: &Parties) -> Vec<Uid> {
+    pub(crate) fn coordinators(&self, node: &Node, parties: &ReplicaSets) -> Vec<Uid> {
         self.writer(node, parties, false)
-            .order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
+            .forward_order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
     }
 
     /// Returns whether another member is reachable.
-    pub(crate) fn reaches(&self, uid: Uid) -> bool {
+    pub(crate) fn is_reachable(&self, uid: Uid) -> bool {
         self.cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
     }
 
@@ -432,8 +433,8 @@ impl ValidatedWrite {
     /// leave the values on the other replicas.
     pub(crate) async fn repair_local_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
-            let until = corrupt::patience(self.deadline);
-            Box::pin(corrupt::copy(node, &self.key, Lane::Requests, until)).await?;
+            let until = corrupt::repair_deadline(self.deadline);
+            Box::pin(corrupt::repair_copy(node, &self.key, Lane::Requests, until)).await?;
         }
         Ok(())
     }
@@ -441,7 +442,7 @@ impl ValidatedWrite {
     /// Returns whether a replica accepts this write. A replica with a full disk accepts only
     /// deletes.
     pub(crate) fn is_accepted_by(&self, peer: &Peer) -> bool {
-        if self.is_put() { peer.takes_puts() } else { peer.is_usable() }
+        if self.is_put() { peer.accepts_puts() } else { peer.is_usable() }
     }
 
     pub(crate) fn is_put(&self) -> bool {
@@ -449,7 +450,7 @@ impl ValidatedWrite {
     }
 
     /// Returns the input of the replication state machine, with this node as the coordinator.
-    pub(crate) fn spec(&self, node: &Node, parties: &Parties) -> WriteSpec {
+    pub(crate) fn spec(&self, node: &Node, parties: &ReplicaSets) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
         let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
         route::write_spec(place, (node.uid, parties, self.mode), accepts)
@@ -461,20 +462,20 @@ impl ValidatedWrite {
 pub(crate) fn too_few_replicas(
     cluster: &Cluster,
     (verb, key): (&str, &Key),
-    parties: &Parties,
+    parties: &ReplicaSets,
     needed: u8,
     started: Instant,
 ) -> Failure {
-    let replicas = parties.homes.iter().map(|uid| {
-        let peer = cluster.peers.get(uid).filter(|peer| !peer.takes_puts());
+    let replicas = parties.primaries.iter().map(|uid| {
+        let peer = cluster.peers.get(uid).filter(|peer| !peer.accepts_puts());
         ReplicaAnswer {
             node: cluster.name_of(*uid),
             verdict: replica_answer::Verdict::NotAsked.into(),
-            error: peer.map(|peer| peer.why_not()).unwrap_or_default(),
+            error: peer.map(|peer| peer.unavailable_reason()).unwrap_or_default(),
             ..Default::default()
         }
     });
-    errors::quorum_unmet(Unmet {
+    errors::quorum_unmet(UnmetQuorum {
         verb,
         key: key.bytes(),
         quorum: ("W", needed),

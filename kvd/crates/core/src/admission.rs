@@ -6,26 +6,26 @@
 //! concurrency-limits and the CoDel queue discipline use the same idea.
 
 /// The target latency of an admitted request under overload, in milliseconds.
-const WAIT_MS: u64 = 250;
+const TARGET_LATENCY_MS: u64 = 250;
 
 /// The minimum concurrency limit, so that a burst on an idle node is not treated as overload.
-pub const AT_LEAST: usize = 256;
+pub const MIN_LIMIT: usize = 256;
 
 /// Tracks a node's recent throughput and derives its concurrency limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admission {
-    at_most: usize,
+    max_limit: usize,
     per_second: u64,
 }
 
 impl Admission {
     /// Creates a limiter with no throughput history. The limit never exceeds `max_limit`.
-    pub fn new(at_most: usize) -> Self {
-        Self { at_most, per_second: 0 }
+    pub fn new(max_limit: usize) -> Self {
+        Self { max_limit, per_second: 0 }
     }
 
     /// Records that the node completed `requests` requests in the last `ms` milliseconds.
-    pub fn answered(&mut self, requests: u64, ms: u64) {
+    pub fn record_completed(&mut self, requests: u64, ms: u64) {
         let now = requests.saturating_mul(1000) / ms.max(1);
         // The estimate rises quickly and decays slowly, so that one disk stall does not collapse
         // the limit.
@@ -37,8 +37,8 @@ impl Admission {
 
     /// Returns the maximum number of in-flight requests.
     pub fn limit(&self) -> usize {
-        let by_rate = self.per_second.saturating_mul(WAIT_MS) / 1000;
-        usize::try_from(by_rate).unwrap_or(usize::MAX).max(AT_LEAST).min(self.at_most)
+        let by_rate = self.per_second.saturating_mul(TARGET_LATENCY_MS) / 1000;
+        usize::try_from(by_rate).unwrap_or(usize::MAX).max(MIN_LIMIT).min(self.max_limit)
     }
 }
 
@@ -47,20 +47,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_is_what_is_answered_in_a_quarter_of_a_second() {
+    fn limit_equals_throughput_over_250_ms() {
         let mut admission = Admission::new(4096);
-        assert_eq!(admission.limit(), AT_LEAST, "an idle node should admit a burst");
+        assert_eq!(admission.limit(), MIN_LIMIT, "an idle node should admit a burst");
         for _ in 0..40 {
-            admission.answered(2000, 250);
+            admission.record_completed(2000, 250);
         }
         assert!((1950..=2010).contains(&admission.limit()), "{admission:?}");
-        admission.answered(0, 250);
+        admission.record_completed(0, 250);
         assert!(admission.limit() > 1500, "one stall should barely lower the limit");
         for _ in 0..80 {
-            admission.answered(0, 250);
+            admission.record_completed(0, 250);
         }
-        assert_eq!(admission.limit(), AT_LEAST);
-        admission.answered(u64::MAX, 0);
+        assert_eq!(admission.limit(), MIN_LIMIT);
+        admission.record_completed(u64::MAX, 0);
         assert_eq!(admission.limit(), 4096, "the limit should be capped at the maximum");
     }
 }

@@ -78,37 +78,37 @@ pub struct KeyspaceId(pub u64);
 /// The markers "grp" and "cas", which begin the last four bytes of a marked keyspace ID. The final
 /// byte is the separator, or 0. One unmarked ID in millions matches this pattern by chance; such an
 /// ID is never assigned to a keyspace.
-const GROUPED: u64 = 0x67_7270;
-const REGISTERS: u64 = 0x63_6173;
+const GROUPED_MARKER: u64 = 0x67_7270;
+const LINEARIZABLE_MARKER: u64 = 0x63_6173;
 
 impl KeyspaceId {
     /// Returns the ID of a plain keyspace: the first eight bytes of MD5(`name`).
-    pub fn of(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         Self((proto_base::token::Token::of(name.as_bytes()).0 >> 64) as u64)
     }
 
     /// Returns the ID of a keyspace that has key groups ending in `separator`, is linearizable, or
     /// both. The ID is the first four bytes of MD5(`name`), followed by the marker and the
     /// separator.
-    pub fn marked(name: &str, separator: Option<u8>, is_linearizable: bool) -> Self {
-        let mark = if is_linearizable { REGISTERS } else { GROUPED };
-        Self(Self::of(name).0 >> 32 << 32 | mark << 8 | u64::from(separator.unwrap_or(0)))
+    pub fn with_marker(name: &str, separator: Option<u8>, is_linearizable: bool) -> Self {
+        let mark = if is_linearizable { LINEARIZABLE_MARKER } else { GROUPED_MARKER };
+        Self(Self::from_name(name).0 >> 32 << 32 | mark << 8 | u64::from(separator.unwrap_or(0)))
     }
 
     /// Returns the byte that ends the group prefix of each key, if the keyspace has key groups.
     pub fn separator(self) -> Option<u8> {
         let [.., separator] = self.0.to_be_bytes();
-        let is_marked = self.mark() == GROUPED || self.mark() == REGISTERS;
+        let is_marked = self.marker() == GROUPED_MARKER || self.marker() == LINEARIZABLE_MARKER;
         (is_marked && separator.is_ascii_punctuation()).then_some(separator)
     }
 
     /// Returns whether the keyspace's keys are linearizable registers. See [`crate::paxos`].
     pub fn is_linearizable(self) -> bool {
         let [.., separator] = self.0.to_be_bytes();
-        self.mark() == REGISTERS && (separator == 0 || separator.is_ascii_punctuation())
+        self.marker() == LINEARIZABLE_MARKER && (separator == 0 || separator.is_ascii_punctuation())
     }
 
-    fn mark(self) -> u64 {
+    fn marker(self) -> u64 {
         self.0 >> 8 & 0xff_ffff
     }
 }

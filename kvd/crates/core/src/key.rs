@@ -71,8 +71,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_length_is_checked_at_both_ends() {
-        let keyspace = KeyspaceId::of("default");
+    fn empty_and_oversized_keys_are_rejected() {
+        let keyspace = KeyspaceId::from_name("default");
         let of = |len: usize| Key::new(keyspace, vec![7; len].into());
         assert_eq!(of(0), Err(KeyError::Length(0)));
         assert_eq!(of(4097), Err(KeyError::Length(4097)));
@@ -80,9 +80,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_group_lie_together_and_a_key_without_one_is_refused() {
-        let events = KeyspaceId::marked("events", Some(b'/'), false);
-        assert_eq!((events.separator(), KeyspaceId::of("events").separator()), (Some(b'/'), None));
+    fn grouped_keys_share_a_token_and_require_the_separator() {
+        let events = KeyspaceId::with_marker("events", Some(b'/'), false);
+        assert_eq!(
+            (events.separator(), KeyspaceId::from_name("events").separator()),
+            (Some(b'/'), None)
+        );
         let token =
             |key: &'static [u8]| Key::new(events, Bytes::from_static(key)).map(|key| key.token());
         assert_eq!(token(b"ann/1"), Ok(Token::of(b"ann/")));

@@ -249,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_map_is_as_a_b_tree(
+        fn small_map_behaves_like_btree_map(
             first in prop::collection::vec((0..9_u8, any::<u8>()), 0..9),
             then in prop::collection::vec((0..9_u8, any::<u8>()), 0..9),
         ) {
@@ -271,7 +271,7 @@ mod tests {
         }
 
         #[test]
-        fn a_set_is_as_a_b_tree(first in prop::collection::vec(0..9_u8, 0..9), then in prop::collection::vec(0..9_u8, 0..9)) {
+        fn small_set_behaves_like_btree_set(first in prop::collection::vec(0..9_u8, 0..9), then in prop::collection::vec(0..9_u8, 0..9)) {
             let mut set: SmallSet<u8> = first.iter().copied().collect();
             let mut model: BTreeSet<u8> = first.iter().copied().collect();
             set.extend(&then);

@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use kvd_core::key::KeyError;
-use kvd_core::placement::layout::{Keyspace, Layout, LayoutError, Mode, is_name};
+use kvd_core::placement::layout::{Keyspace, Layout, LayoutError, Mode, is_valid_name};
 use kvd_core::quorum::sizes::QuorumError;
 use kvd_core::value::Codec;
 use kvd_core::version::context::ContextError;
-use kvd_core::version::object::WriteRefused;
+use kvd_core::version::object::WriteRejection;
 use proto::shell::{self, quoted};
 use proto::ttl;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome, ReplicaAnswer, Sibling};
@@ -30,7 +30,7 @@ fn not_applied(mut failure: Failure) -> Failure {
 }
 
 /// Formats a key for messages. A long key is shortened to its beginning and end.
-pub fn key_text(key: &[u8]) -> String {
+pub fn format_key(key: &[u8]) -> String {
     const SHOWN_MAX: usize = 128;
     match key.len() {
         0..=SHOWN_MAX => key.escape_ascii().to_string(),
@@ -42,7 +42,7 @@ pub fn key_text(key: &[u8]) -> String {
 }
 
 /// Returns the error for a node that does not belong to a cluster yet.
-pub fn blank() -> Failure {
+pub fn not_initialized() -> Failure {
     let mut blank = failure(
         ErrorCode::Blank,
         "this node does not belong to a cluster yet",
@@ -54,27 +54,32 @@ pub fn blank() -> Failure {
 }
 
 /// Returns the error for a node that is shutting down.
-pub fn draining() -> Failure {
+pub fn shutting_down() -> Failure {
     let mut draining = failure(ErrorCode::Draining, "this node is shutting down", "");
     draining.advice = "retry on another node".into();
     not_applied(draining)
 }
 
 /// Returns the error for an admin request that was interrupted by the node shutting down.
-pub fn stopped_midway() -> Failure {
-    let mut stopped = failure(ErrorCode::Draining, "this node shut down", "the request was still in progress");
+pub fn interrupted_by_shutdown() -> Failure {
+    let mut stopped =
+        failure(ErrorCode::Draining, "this node shut down", "the request was still in progress");
     stopped.outcome = Outcome::Unknown.into();
     stopped.state = "the operation may or may not have completed (outcome: unknown)".into();
     stopped.advice =
         "check on another node whether the operation completed, and retry if it did not\nkvctl \
-         ops list".into();
+         ops list"
+            .into();
     stopped
 }
 
 /// Returns the error for a node that an operator has drained of client requests.
 pub fn drained(name: &str) -> Failure {
-    let mut draining =
-        failure(ErrorCode::Draining, format!("{name} is drained"), "an operator has stopped it from accepting client requests");
+    let mut draining = failure(
+        ErrorCode::Draining,
+        format!("{name} is drained"),
+        "an operator has stopped it from accepting client requests",
+    );
     draining.advice = format!("kvctl nodes undrain {}", quoted(name));
     not_applied(draining)
 }
@@ -91,7 +96,8 @@ pub fn disk_full(name: &str) -> Failure {
     let why = "its disk is full or nearly full; gets, deletes and repair still work";
     let mut full = failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), why);
     full.advice =
-        "use another node and free disk space on this one; it resumes accepting puts automatically".into();
+        "use another node and free disk space on this one; it resumes accepting puts automatically"
+            .into();
     not_applied(full)
 }
 
@@ -101,7 +107,7 @@ pub fn internal(what: impl Into<String>) -> Failure {
 }
 
 /// Converts a failure into that of a read, which has no write outcome or resulting state.
-pub fn of_a_read(mut failure: Failure) -> Failure {
+pub fn into_read_failure(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unspecified.into();
     failure.state.clear();
     failure
@@ -109,16 +115,17 @@ pub fn of_a_read(mut failure: Failure) -> Failure {
 
 /// Marks a write's outcome as unknown, because an earlier attempt may have been applied on another
 /// node.
-pub fn in_doubt(mut failure: Failure) -> Failure {
+pub fn mark_outcome_unknown(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unknown.into();
-    failure.state = "an earlier attempt was sent and may still take effect (outcome: unknown)".into();
-    failure.advice = RETRY.into();
+    failure.state =
+        "an earlier attempt was sent and may still take effect (outcome: unknown)".into();
+    failure.advice = RETRY_ADVICE.into();
     failure
 }
 
 /// If the write's outcome is unknown, attaches the context and request ID that the client needs to
 /// retry it idempotently.
-pub fn to_be_repeated(mut failure: Failure, context: Bytes, request_id: Bytes) -> Failure {
+pub fn with_retry_info(mut failure: Failure, context: Bytes, request_id: Bytes) -> Failure {
     if failure.outcome() == Outcome::Unknown {
         (failure.context, failure.request_id) = (context, request_id);
     }
@@ -126,19 +133,21 @@ pub fn to_be_repeated(mut failure: Failure, context: Bytes, request_id: Bytes) -
 }
 
 /// Converts the failure of the read that precedes a write into the failure of that write.
-pub fn not_seen(failure: Failure) -> Failure {
-    let mut unseen = not_applied(of_a_read(failure));
+pub fn preread_failed(failure: Failure) -> Failure {
+    let mut unseen = not_applied(into_read_failure(failure));
     unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
     unseen
 }
 
 /// Returns the error for a touch of a key that does not have exactly one value.
-pub fn not_one_value(key: &[u8], values: usize) -> Failure {
-    let key = key_text(key);
+pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
+    let key = format_key(key);
     let mut failure = match values {
-        0 => {
-            failure(ErrorCode::KeyUnknown, format!("key {key} does not exist"), "it may have expired")
-        }
+        0 => failure(
+            ErrorCode::KeyUnknown,
+            format!("key {key} does not exist"),
+            "it may have expired",
+        ),
         _ => failure(
             ErrorCode::TooManySiblings,
             format!("key {key} has {values} values"),
@@ -148,24 +157,29 @@ pub fn not_one_value(key: &[u8], values: usize) -> Failure {
     if values > 1 {
         failure.advice =
             "resolve the siblings with a put that uses the context from a get, or add 0 if the \
-             key is a counter".into();
+             key is a counter"
+                .into();
     }
     not_applied(failure)
 }
 
 /// Returns the error for a delete when the replicas that responded have no value, but are too few
 /// to prove that the key is absent.
-pub fn nothing_known(key: &[u8]) -> Failure {
-    let what = format!("cannot delete {}: too few replicas responded to determine its current value", key_text(key));
-    let mut unknown = failure(ErrorCode::QuorumUnmet, what, "the replicas that responded do not have the key");
+pub fn delete_quorum_unmet(key: &[u8]) -> Failure {
+    let what = format!(
+        "cannot delete {}: too few replicas responded to determine its current value",
+        format_key(key)
+    );
+    let mut unknown =
+        failure(ErrorCode::QuorumUnmet, what, "the replicas that responded do not have the key");
     unknown.advice = "retry when the replicas are available\nkvctl nodes list".into();
     not_applied(unknown)
 }
 
-const RETRY: &str = "retry the request with the same context and request ID";
+const RETRY_ADVICE: &str = "retry the request with the same context and request ID";
 
 /// Returns the error for an invalid key.
-pub fn key(error: &KeyError) -> Failure {
+pub fn invalid_key(error: &KeyError) -> Failure {
     let mut refused = failure(ErrorCode::KeyInvalid, "invalid key", error.to_string());
     if let KeyError::NoGroup(separator) = error {
         let separator = char::from(*separator);
@@ -178,7 +192,8 @@ pub fn key(error: &KeyError) -> Failure {
 pub fn value_too_large(bytes: usize, max: u32, keyspace: &str) -> Failure {
     let why = format!("keyspace {keyspace} allows at most {max} bytes, but the value has {bytes}");
     let mut large = failure(ErrorCode::ValueTooLarge, "the value is too large", why);
-    large.advice = "split the value, or store it elsewhere and keep a reference to it in kvd".into();
+    large.advice =
+        "split the value, or store it elsewhere and keep a reference to it in kvd".into();
     not_applied(large)
 }
 
@@ -188,7 +203,7 @@ pub fn quorum_invalid(error: &QuorumError) -> Failure {
 }
 
 /// Returns the error for an invalid argument that has no more specific error code.
-pub fn argument(what: &str, why: impl Into<String>) -> Failure {
+pub fn invalid_argument(what: &str, why: impl Into<String>) -> Failure {
     not_applied(failure(ErrorCode::ArgumentInvalid, what, why))
 }
 
@@ -199,7 +214,7 @@ pub fn keyspace_unknown(name: &str, layout: &Layout) -> Failure {
     let mut unknown =
         failure(ErrorCode::KeyspaceUnknown, format!("keyspace {name:?} does not exist"), why);
     unknown.advice = match layout.members().len() {
-        _ if !is_name(name) => "kvctl keyspaces list".into(),
+        _ if !is_valid_name(name) => "kvctl keyspaces list".into(),
         few @ ..3 => format!("kvctl keyspaces create {name} --n {few}"),
         _ => format!("kvctl keyspaces create {name}"),
     };
@@ -216,42 +231,43 @@ pub fn keyspace_exists(name: &str) -> Failure {
 }
 
 /// Returns the error for a change that would produce an invalid layout.
-pub fn layout_refused(error: &LayoutError) -> Failure {
+pub fn layout_rejected(error: &LayoutError) -> Failure {
     match error {
         LayoutError::KeyspaceExists { name } => keyspace_exists(name),
-        other => argument("the change would produce an invalid layout", other.to_string()),
+        other => invalid_argument("the change would produce an invalid layout", other.to_string()),
     }
 }
 
 /// Returns the error for a new keyspace whose replication factor exceeds the number of nodes.
-pub fn too_few_nodes(wanted: &Keyspace, nodes: u8) -> Failure {
-    let why = format!("N={} requires {} nodes, but the cluster has {nodes}", wanted.n, wanted.n);
-    let what = format!("cannot create keyspace {}", wanted.name);
+pub fn too_few_nodes(requested: &Keyspace, nodes: u8) -> Failure {
+    let why =
+        format!("N={} requires {} nodes, but the cluster has {nodes}", requested.n, requested.n);
+    let what = format!("cannot create keyspace {}", requested.name);
     let mut few = failure(ErrorCode::ArgumentInvalid, what, why);
-    few.advice = format!("kvctl keyspaces create {} --n {nodes}", quoted(&wanted.name));
+    few.advice = format!("kvctl keyspaces create {} --n {nodes}", quoted(&requested.name));
     // The suggested command keeps the other requested settings, capped at the number of nodes.
     let majority = |n: u8| n / 2 + 1;
-    for (flag, asked) in [("--r", wanted.r), ("--w", wanted.w)] {
-        if asked != majority(wanted.n) && asked.min(nodes) != majority(nodes) {
+    for (flag, asked) in [("--r", requested.r), ("--w", requested.w)] {
+        if asked != majority(requested.n) && asked.min(nodes) != majority(nodes) {
             few.advice += &format!(" {flag} {}", asked.min(nodes));
         }
     }
-    if wanted.mode == Mode::Strict {
+    if requested.mode == Mode::Strict {
         few.advice += " --mode strict";
     }
-    few.advice += match wanted.compression {
+    few.advice += match requested.compression {
         None => "",
         Some(Codec::Lz4) => " --compression lz4",
         Some(Codec::Zstd) => " --compression zstd",
     };
-    if wanted.value_bytes_max != proto::VALUE_BYTES_MAX {
-        few.advice += &format!(" --value-bytes-max {}", wanted.value_bytes_max);
+    if requested.value_bytes_max != proto::VALUE_BYTES_MAX {
+        few.advice += &format!(" --value-bytes-max {}", requested.value_bytes_max);
     }
     not_applied(few)
 }
 
 /// Returns the error for an invalid causal context.
-pub fn context(error: &ContextError) -> Failure {
+pub fn invalid_context(error: &ContextError) -> Failure {
     let code = match error {
         ContextError::Mismatch(_) => ErrorCode::ContextMismatch,
         _ => ErrorCode::ContextInvalid,
@@ -264,28 +280,28 @@ pub fn context(error: &ContextError) -> Failure {
 const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value; a put replaces it";
 
 /// Returns the error for a write that the coordinator rejected because of the key's current state.
-pub fn write_refused(refused: &WriteRefused) -> Failure {
+pub fn write_rejected(refused: &WriteRejection) -> Failure {
     let (code, advice) = match refused {
-        WriteRefused::TooManySiblings(_) => (
+        WriteRejection::TooManySiblings(_) => (
             ErrorCode::TooManySiblings,
             "get the key, merge its values, and put the result with the returned context",
         ),
-        WriteRefused::TooLarge(_) => (
+        WriteRejection::TooLarge(_) => (
             ErrorCode::ObjectTooLarge,
             "get the key and put a single value with the returned context",
         ),
-        WriteRefused::NoNumber => (ErrorCode::NotANumber, NOT_A_NUMBER_ADVICE),
-        WriteRefused::NotOneValue(values) => return not_one_value(b"", *values),
-        WriteRefused::StaleContext => (
+        WriteRejection::NotANumber => (ErrorCode::NotANumber, NOT_A_NUMBER_ADVICE),
+        WriteRejection::NotOneValue(values) => return touch_requires_one_value(b"", *values),
+        WriteRejection::StaleContext => (
             ErrorCode::ConditionFailed,
             "get the key again and use its new context, or send the write without a context",
         ),
-        WriteRefused::TooManyExpired => (
+        WriteRejection::TooManyExpired => (
             ErrorCode::TooManySiblings,
             "put the key without a context to replace all its values, or wait until all replicas \
              are available",
         ),
-        WriteRefused::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
+        WriteRejection::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
     };
     let mut detail = failure(code, "the write was rejected", refused.to_string());
     detail.advice = advice.into();
@@ -318,14 +334,14 @@ pub fn storage_dropped() -> Failure {
 }
 
 /// Returns the error for a corrupt copy that cannot be repaired at the moment.
-pub fn damaged(why: impl Into<String>) -> Failure {
+pub fn corrupt_copy(why: impl Into<String>) -> Failure {
     let mut damaged = failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", why);
     damaged.advice = "retry when the other replicas are available\nkvctl nodes list".into();
     not_applied(damaged)
 }
 
 /// The details of a request that did not reach its quorum.
-pub struct Unmet<'a> {
+pub struct UnmetQuorum<'a> {
     /// The operation name, such as `get`, `put` or `delete`.
     pub verb: &'a str,
     /// The key to show in the error message.
@@ -343,9 +359,10 @@ pub struct Unmet<'a> {
 }
 
 /// Returns the error for a request that did not reach its read or write quorum.
-pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
-    let Unmet { verb, key, quorum: (name, needed), acks, replicas, waited_ms, outcome } = unmet;
-    let key = key_text(key);
+pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
+    let UnmetQuorum { verb, key, quorum: (name, needed), acks, replicas, waited_ms, outcome } =
+        unmet;
+    let key = format_key(key);
     let got = acks.len();
     let noun = if outcome.is_some() { "ack" } else { "response" };
     let plural = if got == 1 { "" } else { "s" };
@@ -353,21 +370,25 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
     // is absent.
     let proves_nothing = outcome.is_none() && got >= usize::from(needed);
     let is_set = matches!(name, "R" | "W");
-    let wanted = if is_set { format!("{name}={needed}") } else { format!("{name} ({needed})") };
+    let requested = if is_set { format!("{name}={needed}") } else { format!("{name} ({needed})") };
     let mut what =
-        format!("{verb} {key} needed {wanted}, got {got} {noun}{plural} in {waited_ms} ms");
+        format!("{verb} {key} needed {requested}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
         what += " but none from a replica that can confirm whether the key exists";
     }
-    let silent: Vec<String> = replicas
+    let failed_replicas: Vec<String> = replicas
         .iter()
         .filter(|r| !r.error.is_empty())
         .map(|r| format!("{} {}", r.node, r.error))
         .collect();
-    let why = match silent.len() {
+    let why = match failed_replicas.len() {
         0 => "no replica failed, but the deadline expired".to_owned(),
         failed => {
-            format!("{failed} of {} replicas did not respond: {}", replicas.len(), silent.join(", "))
+            format!(
+                "{failed} of {} replicas did not respond: {}",
+                replicas.len(),
+                failed_replicas.join(", ")
+            )
         }
     };
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
@@ -382,11 +403,13 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
         None => String::new(),
     };
     detail.advice = match outcome {
-        Some(Outcome::Unknown) => RETRY.into(),
+        Some(Outcome::Unknown) => RETRY_ADVICE.into(),
         _ if proves_nothing || !is_set || matches!(verb, "add" | "touch") => {
             "retry when the replicas are available\nkvctl nodes list".into()
         }
-        _ => format!("retry when the replicas are available, or use a lower {name}\nkvctl nodes list"),
+        _ => format!(
+            "retry when the replicas are available, or use a lower {name}\nkvctl nodes list"
+        ),
     };
     detail.outcome = outcome.unwrap_or_default().into();
     detail.acks = got as u32;
@@ -397,8 +420,13 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
 
 /// Returns the error for a strict get that found divergent replicas and could not write the merged
 /// object to a write quorum.
-pub fn repair_unmet(key: &[u8], held: Vec<String>, w: u8, replicas: Vec<ReplicaAnswer>) -> Failure {
-    let (key, got) = (key_text(key), held.len());
+pub fn repair_quorum_unmet(
+    key: &[u8],
+    held: Vec<String>,
+    w: u8,
+    replicas: Vec<ReplicaAnswer>,
+) -> Failure {
+    let (key, got) = (format_key(key), held.len());
     let what =
         format!("get {key} found divergent replicas, and read repair reached only {got} of W={w}");
     let why = "a strict get returns a value only after a write quorum stores it, so that later gets \
@@ -411,11 +439,12 @@ pub fn repair_unmet(key: &[u8], held: Vec<String>, w: u8, replicas: Vec<ReplicaA
 
 /// Returns the error for a scan with `require_complete` that did not reach R replicas of a
 /// partition. `why` describes the replicas that did not respond.
-pub fn scan_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) -> Failure {
+pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) -> Failure {
     let what = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
     detail.advice =
-        "retry when the replicas are available, or scan without require_complete\nkvctl nodes list".into();
+        "retry when the replicas are available, or scan without require_complete\nkvctl nodes list"
+            .into();
     (detail.acks, detail.needed) = (got as u32, needed.into());
     detail
 }
@@ -423,38 +452,41 @@ pub fn scan_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) ->
 /// Returns the error for a TTL, or a request for no expiry, that exceeds the keyspace's maximum
 /// TTL.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
-    let (name, most) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
-    let why = format!("the maximum TTL in keyspace {name} is {most}");
-    let mut refused = argument("the TTL is too long", why);
-    refused.advice = format!("use a TTL of {most} or less, or omit it to use the keyspace's default");
+    let (name, max_ttl) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
+    let why = format!("the maximum TTL in keyspace {name} is {max_ttl}");
+    let mut refused = invalid_argument("the TTL is too long", why);
+    refused.advice =
+        format!("use a TTL of {max_ttl} or less, or omit it to use the keyspace's default");
     refused
 }
 
 /// Returns the error for an operation that only linearizable keyspaces support.
 pub fn not_linearizable(keyspace: &str) -> Failure {
-    let why =
-        format!("keyspace {keyspace} is not linearizable: its replicas accept writes without running \
-             consensus");
-    let mut refused = argument("this operation requires a linearizable keyspace", why);
+    let why = format!(
+        "keyspace {keyspace} is not linearizable: its replicas accept writes without running \
+             consensus"
+    );
+    let mut refused = invalid_argument("this operation requires a linearizable keyspace", why);
     refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
     refused
 }
 
 /// Returns the error for an increment in a last-write-wins keyspace, which would lose one of two
 /// concurrent increments.
-pub fn no_sums(keyspace: &str) -> Failure {
+pub fn counters_unsupported(keyspace: &str) -> Failure {
     let why = "it is last-write-wins, so one of two concurrent increments would be lost";
-    let mut refused = argument(&format!("keyspace {keyspace} does not support counters"), why);
+    let mut refused =
+        invalid_argument(&format!("keyspace {keyspace} does not support counters"), why);
     refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
     refused
 }
 
 /// Returns the error for a touch in a linearizable keyspace, where a client may extend a TTL only
 /// if it knows that the value is unchanged.
-pub fn no_touch(keyspace: &str) -> Failure {
+pub fn touch_unsupported(keyspace: &str) -> Failure {
     let why =
         format!("keyspace {keyspace} is linearizable, and another client may own the key by now");
-    let mut refused = argument("linearizable keyspaces do not support touch", why);
+    let mut refused = invalid_argument("linearizable keyspaces do not support touch", why);
     refused.advice =
         "put the value again on condition that it is unchanged: kvctl put KEY VALUE --ttl 30s \
          --if-context CONTEXT"
@@ -464,11 +496,11 @@ pub fn no_touch(keyspace: &str) -> Failure {
 
 /// Returns the error for a conditional write whose precondition does not match the current value.
 pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
-    let key = key_text(key);
+    let key = format_key(key);
     let why = match &current {
         None => "the key has no value".to_owned(),
         Some(there) if there.value.len() as u64 == there.size => {
-            format!("the current value is {}", key_text(&there.value))
+            format!("the current value is {}", format_key(&there.value))
         }
         Some(there) => format!("the key has a value of {} bytes", there.size),
     };
@@ -482,13 +514,13 @@ pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
 
 /// Returns the error for a get whose `If-Match` header does not list the current version.
 pub fn read_condition_failed(key: &[u8]) -> Failure {
-    let what = format!("precondition failed for key {}", key_text(key));
+    let what = format!("precondition failed for key {}", format_key(key));
     failure(ErrorCode::ConditionFailed, what, "If-Match does not list the current ETag")
 }
 
 /// Returns the error for an increment of a value that is not an integer or would overflow.
 pub fn not_a_number(key: &[u8]) -> Failure {
-    let what = format!("cannot increment {}", key_text(key));
+    let what = format!("cannot increment {}", format_key(key));
     let why = "its value is not a 64-bit integer, or the sum would overflow";
     let mut failed = failure(ErrorCode::NotANumber, what, why);
     failed.advice = NOT_A_NUMBER_ADVICE.into();
@@ -497,10 +529,10 @@ pub fn not_a_number(key: &[u8]) -> Failure {
 
 /// Returns the error for a retry whose first attempt may have been evicted from the key's request
 /// history.
-pub fn forgotten(key: &[u8]) -> Failure {
+pub fn request_history_expired(key: &[u8]) -> Failure {
     let why =
         "the request is a retry, and the key's request history no longer reaches back far enough";
-    undecidable(key, why)
+    outcome_undecidable(key, why)
 }
 
 /// Returns the error for a write whose client has since sent a request with a higher sequence
@@ -508,12 +540,12 @@ pub fn forgotten(key: &[u8]) -> Failure {
 pub fn fenced(key: &[u8]) -> Failure {
     let why =
         "the key has seen a request ID with the same first 16 digits and a higher sequence number";
-    undecidable(key, why)
+    outcome_undecidable(key, why)
 }
 
-fn undecidable(key: &[u8], why: &str) -> Failure {
+fn outcome_undecidable(key: &[u8], why: &str) -> Failure {
     let what =
-        format!("cannot determine whether this write to {} was already applied", key_text(key));
+        format!("cannot determine whether this write to {} was already applied", format_key(key));
     let mut unknown = failure(ErrorCode::QuorumUnmet, what, why);
     unknown.outcome = Outcome::Unknown.into();
     unknown.state =
@@ -526,35 +558,35 @@ fn undecidable(key: &[u8], why: &str) -> Failure {
 pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
     let why =
         format!("keyspace {keyspace} is linearizable and needs a majority of a key's replicas");
-    let mut refused = argument("a sloppy quorum is not allowed", why);
+    let mut refused = invalid_argument("a sloppy quorum is not allowed", why);
     refused.advice = "remove strict=false or --sloppy".into();
     refused
 }
 
 /// Returns the error for a replica that lost data and may therefore have forgotten its Paxos
 /// promises.
-pub fn no_vote() -> Failure {
+pub fn excluded_from_quorums() -> Failure {
     let why = "it lost data and is not yet in sync with the other replicas";
     not_applied(failure(ErrorCode::RecordBad, "this node is excluded from quorums", why))
 }
 
 /// Returns the error for a range or reverse scan over keys that are not stored in order.
-pub fn no_order(keyspace: &Keyspace) -> Failure {
+pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
     let name = &keyspace.name;
     let (why, advice) = match keyspace.group_by.map(char::from) {
-        Some(mark) => (
+        Some(separator) => (
             format!(
                 "keys in keyspace {name} are ordered only within a key group, so the prefix must \
-                 include a group and its {mark} separator"
+                 include a group and its {separator} separator"
             ),
-            format!("use a prefix of the form GROUP{mark}"),
+            format!("use a prefix of the form GROUP{separator}"),
         ),
         None => (
             format!("keys in keyspace {name} are distributed by hash"),
             "use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
         ),
     };
-    let mut refused = argument("from, to and reverse require ordered keys", why);
+    let mut refused = invalid_argument("from, to and reverse require ordered keys", why);
     refused.advice = advice;
     refused
 }
@@ -563,19 +595,18 @@ pub fn no_order(keyspace: &Keyspace) -> Failure {
 /// replica may have received it.
 pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Failure {
     let result = if sent { "was not confirmed by any" } else { "could not be forwarded to any" };
-    let what = format!("{verb} {} {result} replica of the key", key_text(key));
+    let what = format!("{verb} {} {result} replica of the key", format_key(key));
     let detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
-    if sent { in_doubt(detail) } else { not_applied(detail) }
+    if sent { mark_outcome_unknown(detail) } else { not_applied(detail) }
 }
 
 /// Returns the error for a write that has no effect on the key's current state, but that an
 /// unresponsive replica may still apply later.
-pub fn still_held(key: &[u8]) -> Failure {
-    let what = format!("the write to {} has not been applied yet", key_text(key));
-    let why =
-        "the replica that it was forwarded to did not respond, and may still apply it after the \
+pub fn write_still_pending(key: &[u8]) -> Failure {
+    let what = format!("the write to {} has not been applied yet", format_key(key));
+    let why = "the replica that it was forwarded to did not respond, and may still apply it after the \
          key changes";
-    in_doubt(failure(ErrorCode::QuorumUnmet, what, why))
+    mark_outcome_unknown(failure(ErrorCode::QuorumUnmet, what, why))
 }
 
 /// Returns the error for a forwarded write that reached a node that is not a replica of the key,
@@ -590,7 +621,7 @@ pub fn layout_stale() -> Failure {
 
 /// Returns the error for a write whose coordinator does not know all replicas of the key. The
 /// stored copy does not count toward the quorum.
-pub fn write_stale() -> Failure {
+pub fn coordinator_layout_stale() -> Failure {
     failure(
         ErrorCode::LayoutStale,
         "the coordinator's layout is out of date",
@@ -614,12 +645,13 @@ pub fn removed(name: &str) -> Failure {
         format!("{name} was removed from this cluster"),
         "a removed node cannot rejoin with its old identity",
     );
-    removed.advice = "restart the node with a new, empty data directory, then add it to the cluster".into();
+    removed.advice =
+        "restart the node with a new, empty data directory, then add it to the cluster".into();
     not_applied(removed)
 }
 
 /// Returns the error for a plan that cannot be carried out.
-pub fn plan_refused(why: impl Into<String>, advice: &str) -> Failure {
+pub fn plan_rejected(why: impl Into<String>, advice: &str) -> Failure {
     let mut refused = failure(ErrorCode::PlanRefused, "the plan was rejected", why);
     refused.state = "nothing was changed".into();
     refused.advice = advice.into();
@@ -646,28 +678,38 @@ pub fn op_unknown(name: &str) -> Failure {
 /// Returns the transient error for a get during a layout transition, when fewer than R replicas are
 /// readable.
 pub fn too_few_readable(key: &[u8], there: u8, needed: u8) -> Failure {
-    let what = format!("get {} needed R={needed}, but the number of readable replicas is {there}", key_text(key));
+    let what = format!(
+        "get {} needed R={needed}, but the number of readable replicas is {there}",
+        format_key(key)
+    );
     let mut few = failure(ErrorCode::QuorumUnmet, what, "the key's replica set is changing");
     few.advice = "retry after a short delay".into();
     few
 }
 
 /// Returns the error for a peer request whose sender is not a member of this cluster.
-pub fn stranger(why: impl Into<String>) -> Failure {
-    not_applied(failure(ErrorCode::Stranger, "request rejected: the sender is not a member of this cluster", why))
+pub fn not_a_member(why: impl Into<String>) -> Failure {
+    not_applied(failure(
+        ErrorCode::Stranger,
+        "request rejected: the sender is not a member of this cluster",
+        why,
+    ))
 }
 
 /// Returns the error for a peer request whose sender did not present a node certificate.
-pub fn no_node(who: &str) -> Failure {
-    stranger(format!("{who} did not present a node certificate, which must include the name {}", proto::tls::NODE_NAME))
+pub fn node_certificate_required(who: &str) -> Failure {
+    not_a_member(format!(
+        "{who} did not present a node certificate, which must include the name {}",
+        proto::tls::NODE_NAME
+    ))
 }
 
 /// Returns the error for a client that presented no certificate although access control is enabled.
-pub fn certificate_wanted() -> Failure {
+pub fn certificate_required() -> Failure {
     let why = "this cluster requires a client certificate, and none was presented";
-    let mut wanted = failure(ErrorCode::CertificateWanted, "permission denied", why);
-    wanted.advice = "kvctl --tls-cert FILE --tls-key FILE status".into();
-    not_applied(wanted)
+    let mut requested = failure(ErrorCode::CertificateWanted, "permission denied", why);
+    requested.advice = "kvctl --tls-cert FILE --tls-key FILE status".into();
+    not_applied(requested)
 }
 
 /// Returns the error for a client whose certificate lacks the required permission.
@@ -679,14 +721,16 @@ pub fn not_permitted(name: &str, right: &str, keyspace: Option<&str>) -> Failure
     };
     let mut refused = failure(ErrorCode::NotPermitted, "permission denied", why);
     refused.advice =
-        "use a certificate that has this permission, or grant it in the access file on each node".into();
+        "use a certificate that has this permission, or grant it in the access file on each node"
+            .into();
     not_applied(refused)
 }
 
 /// Returns the error for a node that is not in the layout.
 pub fn node_unknown(name: &str) -> Failure {
     let what = format!("node {name:?} not found");
-    let mut unknown = failure(ErrorCode::NodeUnknown, what, "the cluster layout has no such member");
+    let mut unknown =
+        failure(ErrorCode::NodeUnknown, what, "the cluster layout has no such member");
     unknown.advice = "kvctl nodes list".into();
     unknown
 }
@@ -702,8 +746,11 @@ pub fn node_unreachable(node: &str, why: &str) -> Failure {
 
 /// Returns the error for a node that already belongs to a cluster.
 pub fn cluster_exists(what: impl Into<String>) -> Failure {
-    let mut exists =
-        failure(ErrorCode::ClusterExists, what, "a node's data directory belongs to one cluster permanently");
+    let mut exists = failure(
+        ErrorCode::ClusterExists,
+        what,
+        "a node's data directory belongs to one cluster permanently",
+    );
     exists.state = "nothing was changed".into();
     exists.advice = "use blank nodes, started with new, empty data directories".into();
     not_applied(exists)

@@ -6,7 +6,7 @@ use std::time::Duration;
 #[cfg(feature = "otlp")]
 mod collector;
 #[cfg(feature = "otlp")]
-pub use collector::{finish, is_on, start, tell};
+pub use collector::{export, finish, is_on, start};
 
 /// A record of the work that one node did for a request.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct Span {
     /// The span ID.
     pub id: u64,
     /// The ID of the parent span.
-    pub under: u64,
+    pub parent: u64,
     /// The trace flags, as in the `traceparent` header.
     pub flags: u8,
     /// The name of the operation.
@@ -33,9 +33,9 @@ pub struct Span {
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Returns the value of the first of these environment variables that is set and not empty.
-fn first_of(variables: [&str; 2]) -> Option<String> {
-    let said = variables.into_iter().filter_map(|name| std::env::var(name).ok());
-    said.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
+fn first_env_value(variables: [&str; 2]) -> Option<String> {
+    let values = variables.into_iter().filter_map(|name| std::env::var(name).ok());
+    values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
 }
 
 #[cfg(not(feature = "otlp"))]
@@ -49,7 +49,7 @@ mod none {
 
     /// Logs that export is unavailable, if a collector is configured.
     pub fn start(_address: &str) {
-        if let Some(collector) = first_of(ENDPOINTS) {
+        if let Some(collector) = first_env_value(ENDPOINTS) {
             tracing::info!(
                 collector,
                 "span export is disabled: kvd was built without the otlp feature"
@@ -58,10 +58,10 @@ mod none {
     }
 
     /// Discards the span, because this build cannot export it.
-    pub fn tell(_: Span) {}
+    pub fn export(_: Span) {}
 
     /// Does nothing, because this build has no spans to flush.
     pub fn finish() {}
 }
 #[cfg(not(feature = "otlp"))]
-pub use none::{finish, is_on, start, tell};
+pub use none::{export, finish, is_on, start};

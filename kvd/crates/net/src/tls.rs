@@ -35,13 +35,13 @@ pub struct TlsFiles {
 /// A node's reloadable TLS configuration.
 pub struct Tls {
     files: TlsFiles,
-    now: ArcSwap<InForce>,
+    current: ArcSwap<TlsSnapshot>,
     /// The number of successful reloads.
     generation: watch::Sender<u64>,
 }
 
 /// The TLS configuration built from one load of the files.
-pub struct InForce {
+pub struct TlsSnapshot {
     /// The configuration for inbound connections.
     pub server: Arc<ServerConfig>,
     /// The configuration for connections to other nodes.
@@ -58,8 +58,8 @@ impl Tls {
     /// # Errors
     /// Returns an error that names the invalid file and explains the problem.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
-        let now = ArcSwap::from_pointee(InForce::read(&files)?);
-        Ok(Self { files, now, generation: watch::Sender::new(0) })
+        let now = ArcSwap::from_pointee(TlsSnapshot::read(&files)?);
+        Ok(Self { files, current: now, generation: watch::Sender::new(0) })
     }
 
     /// Reloads the TLS files. If they are invalid, the current configuration stays in effect.
@@ -67,16 +67,16 @@ impl Tls {
     /// # Errors
     /// Returns the same errors as [`Tls::load`].
     pub fn reload(&self) -> Result<Facts, TlsError> {
-        let read = InForce::read(&self.files)?;
+        let read = TlsSnapshot::read(&self.files)?;
         let facts = read.facts.clone();
-        self.now.store(Arc::new(read));
+        self.current.store(Arc::new(read));
         self.generation.send_modify(|generation| *generation += 1);
         Ok(facts)
     }
 
     /// Returns the current configuration.
-    pub fn now(&self) -> Arc<InForce> {
-        self.now.load_full()
+    pub fn current(&self) -> Arc<TlsSnapshot> {
+        self.current.load_full()
     }
 
     /// Returns a receiver that is notified after each reload.
@@ -85,9 +85,9 @@ impl Tls {
     }
 }
 
-impl InForce {
+impl TlsSnapshot {
     fn read(files: &TlsFiles) -> Result<Self, TlsError> {
-        let of_cert = |why: String| TlsError::Content(files.cert.clone(), why);
+        let cert_error = |why: String| TlsError::Content(files.cert.clone(), why);
         let chain = certificates(&files.cert)?;
         let key = key_for(&files.key, &files.cert)?;
         let nodes = roots(&files.ca)?;
@@ -104,37 +104,38 @@ impl InForce {
                 .map_err(|error| TlsError::Content(files.ca.clone(), error.to_string()))
         };
         let (verifies_nodes, clients) = (verifier(nodes.clone())?, verifier(signers)?);
-        let facts = check_own(&chain, nodes.clone(), &*verifies_nodes, &files.ca);
-        let facts = facts.map_err(of_cert)?;
+        let facts = verify_own_certificate(&chain, nodes.clone(), &*verifies_nodes, &files.ca);
+        let facts = facts.map_err(cert_error)?;
         let server = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| of_cert(error.to_string()))?
+            .map_err(|error| cert_error(error.to_string()))?
             .with_client_cert_verifier(Arc::clone(&clients))
             .with_single_cert(chain.clone(), key.clone_key());
-        let mut server = server.map_err(|error| of_cert(mismatch(&error)))?;
+        let mut server = server.map_err(|error| cert_error(mismatch(&error)))?;
         server.alpn_protocols = vec![ALPN.to_vec(), b"http/1.1".to_vec()];
-        let client = client_config(nodes, Some((chain, key))).map_err(of_cert)?;
+        let client = client_config(nodes, Some((chain, key))).map_err(cert_error)?;
         let client = ClientTls::new(client, Some(node_name()));
         Ok(Self { server: Arc::new(server), client, facts, clients, nodes: verifies_nodes })
     }
 
     /// Returns whether a previously presented certificate chain would still be accepted now.
     pub fn still_trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let Some((own, between)) = chain.split_first() else { return true };
-        self.clients.verify_client_cert(own, between, now()).is_ok()
+        let Some((own, intermediates)) = chain.split_first() else { return true };
+        self.clients.verify_client_cert(own, intermediates, now()).is_ok()
     }
 
     /// Returns whether the chain is a node certificate: it must include the node name and be signed
     /// by a node CA. A CA that is trusted only for clients cannot issue node certificates.
     pub fn is_node(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let Some((own, between)) = chain.split_first() else { return false };
+        let Some((own, intermediates)) = chain.split_first() else { return false };
         Facts::of(own).is_ok_and(|facts| facts.is_node())
-            && self.nodes.verify_client_cert(own, between, now()).is_ok()
+            && self.nodes.verify_client_cert(own, intermediates, now()).is_ok()
     }
 }
 
 fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).unwrap_or_else(|_| unreachable!("NODE_NAME is a valid DNS name"))
+    ServerName::try_from(NODE_NAME)
+        .unwrap_or_else(|_| unreachable!("NODE_NAME is a valid DNS name"))
 }
 
 fn now() -> UnixTime {
@@ -143,7 +144,7 @@ fn now() -> UnixTime {
 
 /// Verifies this node's certificate as its peers will, as both a server and a client certificate,
 /// so that problems are found before it is used.
-fn check_own(
+fn verify_own_certificate(
     chain: &[CertificateDer<'static>],
     nodes: RootCertStore,
     clients: &dyn ClientCertVerifier,
@@ -157,43 +158,43 @@ fn check_own(
         .verify_server_cert(&chain[0], &chain[1..], &node_name(), &[], now())
         .and_then(|_| clients.verify_client_cert(&chain[0], &chain[1..], now()));
     if let Err(error) = verdict {
-        return Err(in_words(&error, &own, &chain[1..], ca));
+        return Err(describe_verify_error(&error, &own, &chain[1..], ca));
     }
     // Peers require this exact name. A wildcard such as *.kvd.internal would satisfy only the
     // verifier.
     if !own.is_node() {
-        return Err(no_node(&own));
+        return Err(describe_missing_node_name(&own));
     }
-    own.not_after = good_until(chain, clients).unwrap_or(own.not_after);
+    own.not_after = chain_expiry(chain, clients).unwrap_or(own.not_after);
     Ok(own)
 }
 
 /// Returns the time at which the chain expires, in Unix seconds. An intermediate certificate may
 /// expire before the leaf does.
-fn good_until(chain: &[CertificateDer<'_>], verifier: &dyn ClientCertVerifier) -> Option<i64> {
+fn chain_expiry(chain: &[CertificateDer<'_>], verifier: &dyn ClientCertVerifier) -> Option<i64> {
     let ends = chain.iter().filter_map(|certificate| Some(Facts::of(certificate).ok()?.not_after));
-    let is_over = |end: &i64| {
+    let is_expired_after = |end: &i64| {
         let after = UnixTime::since_unix_epoch(Duration::from_secs(end.unsigned_abs() + 1));
         after > now() && verifier.verify_client_cert(&chain[0], &chain[1..], after).is_err()
     };
-    ends.filter(is_over).min()
+    ends.filter(is_expired_after).min()
 }
 
 /// Describes a verification error as a phrase that follows the name of the certificate file.
-fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Path) -> String {
+fn describe_verify_error(
+    error: &Error,
+    own: &Facts,
+    intermediates: &[CertificateDer<'_>],
+    ca: &Path,
+) -> String {
     // The error does not identify which certificate in the chain is at fault.
-    let the_one = |is_it: &dyn Fn(&Facts) -> bool| {
-        let between = || between.iter().filter_map(|it| Facts::of(it).ok()).find(is_it);
-        match is_it(own) {
+    let find_culprit = |predicate: &dyn Fn(&Facts) -> bool| {
+        let intermediates =
+            || intermediates.iter().filter_map(|it| Facts::of(it).ok()).find(predicate);
+        match predicate(own) {
             true => (String::new(), own.clone()),
-            false => between().map_or((String::new(), own.clone()), |it| {
-                (
-                    format!(
-                        "contains the intermediate certificate {:?}, which ",
-                        it.name
-                    ),
-                    it,
-                )
+            false => intermediates().map_or((String::new(), own.clone()), |it| {
+                (format!("contains the intermediate certificate {:?}, which ", it.name), it)
             }),
         }
     };
@@ -203,21 +204,23 @@ fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Pat
         Error::InvalidCertificate(
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         ) => {
-            let (which, it) = the_one(&|it| it.not_after < now as i64);
+            let (which, it) = find_culprit(&|it| it.not_after < now as i64);
             format!("{which}expired {} ago", since(it.not_after))
         }
         Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
         ) => {
-            let (which, it) = the_one(&|it| it.not_before > now as i64);
+            let (which, it) = find_culprit(&|it| it.not_before > now as i64);
             let ahead = since(it.not_before);
-            format!("{which}is not valid yet: according to this machine's clock, it becomes valid in \
-                 {ahead}")
+            format!(
+                "{which}is not valid yet: according to this machine's clock, it becomes valid in \
+                 {ahead}"
+            )
         }
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => {
-            let (which, it) = the_one(&|it| !it.ruled_out.is_empty());
+            let (which, it) = find_culprit(&|it| !it.ruled_out.is_empty());
             format!(
                 "{which}lacks {} in its extendedKeyUsage: nodes act as both servers and clients, \
                  so they need clientAuth and serverAuth",
@@ -226,21 +229,20 @@ fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Pat
         }
         Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        ) => no_node(own),
+        ) => describe_missing_node_name(own),
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
             "was signed by {:?}, which is not in {}: the other nodes would reject it",
             own.issuer,
             ca.display()
         ),
         _ if own.is_ca => {
-            "is a CA certificate: a node needs a leaf certificate signed by a CA"
-                .into()
+            "is a CA certificate: a node needs a leaf certificate signed by a CA".into()
         }
         other => format!("would be rejected by the other nodes: {other}"),
     }
 }
 
-fn no_node(own: &Facts) -> String {
+fn describe_missing_node_name(own: &Facts) -> String {
     format!(
         "is not a node certificate: its names ({}) do not include {NODE_NAME}, which nodes use \
          to authenticate each other",

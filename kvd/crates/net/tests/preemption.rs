@@ -3,7 +3,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use kvd_net::listener::admission::Intake;
+use kvd_net::listener::admission::AdmissionControl;
 use kvd_runtime::preemption;
 use rustix::process::{getpriority_process, setpriority_process};
 use std::sync::Arc;
@@ -12,25 +12,25 @@ use thread_priority::NormalThreadSchedulePolicy::{Batch, Other};
 use thread_priority::{ThreadSchedulePolicy::Normal, thread_schedule_policy};
 
 #[tokio::test]
-async fn threads_wait_their_turn_only_among_many_requests_and_stay_as_nice() {
+async fn batch_scheduling_applies_only_under_load_and_preserves_niceness() {
     let niceness = (getpriority_process(None).unwrap() + 5).min(19);
     setpriority_process(None, niceness).unwrap();
     let policy = || {
-        preemption::follow();
+        preemption::apply_policy();
         assert_eq!(getpriority_process(None), Ok(niceness));
         thread_schedule_policy().unwrap()
     };
-    let (intake, usual) = (Arc::new(Intake::default()), policy());
-    let ask_often = || (0..1000).for_each(|_| drop(intake.admit().unwrap()));
-    ask_often();
+    let (admission, usual) = (Arc::new(AdmissionControl::default()), policy());
+    let send_requests = || (0..1000).for_each(|_| drop(admission.admit().unwrap()));
+    send_requests();
     assert_eq!(policy(), usual, "sequential requests must not count as load");
 
-    let _under_way: Vec<_> = (0..8).map(|_| intake.admit().unwrap()).collect();
+    let _in_flight: Vec<_> = (0..8).map(|_| admission.admit().unwrap()).collect();
     assert_eq!(policy(), usual, "a few stalled requests must not count as load");
-    ask_often();
+    send_requests();
     assert_eq!(policy(), if usual == Normal(Other) { Normal(Batch) } else { usual });
 
-    tokio::spawn(Arc::clone(&intake).adjust());
+    tokio::spawn(Arc::clone(&admission).run_limit_adjustment());
     let is_over = async {
         while policy() != usual {
             tokio::task::yield_now().await;

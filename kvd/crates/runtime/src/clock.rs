@@ -5,17 +5,17 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// The number of random bytes fetched from the operating system per call. Buffering helps because a
 /// request needs only a few bytes, and each system call takes microseconds.
-const ASKED_AT_ONCE: usize = 512;
+const RANDOM_BUFFER_BYTES: usize = 512;
 
 /// A buffer of random bytes, and the number of them that have been used.
-struct Chance {
-    bytes: [u8; ASKED_AT_ONCE],
+struct RandomBuffer {
+    bytes: [u8; RANDOM_BUFFER_BYTES],
     used: usize,
 }
 
 thread_local! {
-    static CHANCE: RefCell<Chance> =
-        const { RefCell::new(Chance { bytes: [0; ASKED_AT_ONCE], used: ASKED_AT_ONCE }) };
+    static RANDOM_BUFFER: RefCell<RandomBuffer> =
+        const { RefCell::new(RandomBuffer { bytes: [0; RANDOM_BUFFER_BYTES], used: RANDOM_BUFFER_BYTES }) };
 }
 
 /// Returns the wall clock time in Unix milliseconds. Use it only for display, dot counters,
@@ -25,7 +25,7 @@ pub fn now_ms() -> u64 {
 }
 
 /// Returns the wall clock time as a [`SystemTime`], which span export requires.
-pub fn wall() -> SystemTime {
+pub fn system_time() -> SystemTime {
     SystemTime::now()
 }
 
@@ -45,14 +45,15 @@ pub fn random_u128() -> u128 {
 }
 
 fn random<const N: usize>() -> [u8; N] {
-    CHANCE.with_borrow_mut(|chance| {
-        if chance.used + N > ASKED_AT_ONCE {
-            getrandom::fill(&mut chance.bytes).expect("failed to get random bytes from the operating system");
-            chance.used = 0;
+    RANDOM_BUFFER.with_borrow_mut(|buffer| {
+        if buffer.used + N > RANDOM_BUFFER_BYTES {
+            getrandom::fill(&mut buffer.bytes)
+                .expect("failed to get random bytes from the operating system");
+            buffer.used = 0;
         }
         let mut bytes = [0; N];
-        bytes.copy_from_slice(&chance.bytes[chance.used..][..N]);
-        chance.used += N;
+        bytes.copy_from_slice(&buffer.bytes[buffer.used..][..N]);
+        buffer.used += N;
         bytes
     })
 }

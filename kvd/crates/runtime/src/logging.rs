@@ -42,7 +42,7 @@ const RELEASED_TARGETS: &[(&str, &[&str])] = &[
 pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
     let filter = tracing_subscriber::EnvFilter::try_new(with_current_targets(filter))
         .map_err(|error| format!("invalid log filter {filter:?}: {error}"))?;
-    stderr::looks_like(format);
+    stderr::set_format(format);
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| stderr::Stderr)

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]
-pub struct Counted(AtomicU64);
+pub struct AtomicCounter(AtomicU64);
 
-impl Counted {
+impl AtomicCounter {
     /// Creates a counter with the value zero.
     pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
     /// Increments the counter by one.
-    pub fn add(&self) {
-        self.add_many(1);
+    pub fn increment(&self) {
+        self.increment_by(1);
     }
 
     /// Increments the counter by `count`.
-    pub fn add_many(&self, count: u64) {
+    pub fn increment_by(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
@@ -32,27 +32,27 @@ impl Counted {
 
 /// A fixed-size histogram of latencies.
 #[derive(Debug)]
-pub struct Latencies {
+pub struct LatencyHistogram {
     counts: [AtomicU64; BUCKETS],
     sum_us: AtomicU64,
 }
 
-impl Default for Latencies {
+impl Default for LatencyHistogram {
     fn default() -> Self {
         Self { counts: [const { AtomicU64::new(0) }; BUCKETS], sum_us: AtomicU64::new(0) }
     }
 }
 
-impl Latencies {
+impl LatencyHistogram {
     /// Records one latency sample.
-    pub fn add(&self, latency: Duration) {
+    pub fn record(&self, latency: Duration) {
         let micros = latency.as_micros() as u64;
         self.counts[buckets::bucket(micros)].fetch_add(1, Ordering::Relaxed);
         self.sum_us.fetch_add(micros, Ordering::Relaxed);
     }
 
     /// Returns the sample count of every bucket, including empty buckets.
-    pub fn dense(&self) -> [u64; BUCKETS] {
+    pub fn bucket_counts(&self) -> [u64; BUCKETS] {
         std::array::from_fn(|i| self.counts[i].load(Ordering::Relaxed))
     }
 

@@ -46,14 +46,14 @@ thread_local! {
     /// Whether this thread is inside [`contain_sync`].
     static IS_CONTAINING: Cell<bool> = const { Cell::new(false) };
     /// The panic that is unwinding. It is logged afterwards, when the thread holds no locks.
-    static REPORT: Cell<Option<Report>> = const { Cell::new(None) };
+    static REPORT: Cell<Option<PanicReport>> = const { Cell::new(None) };
 }
 
 /// The work panicked, and the panic has been logged and counted.
 #[derive(Clone, Copy, Debug)]
 pub struct Panicked;
 
-struct Report {
+struct PanicReport {
     location: String,
     reason: String,
     backtrace: Backtrace,
@@ -68,7 +68,7 @@ pub fn install_hook(is_handled: fn() -> bool) {
         }
         match info.location() {
             Some(location) if IS_CONTAINING.get() && can_contain(location.file()) => {
-                REPORT.set(Some(Report {
+                REPORT.set(Some(PanicReport {
                     location: location.to_string(),
                     reason: info.payload_as_str().unwrap_or_default().to_owned(),
                     backtrace: Backtrace::capture(),
@@ -76,7 +76,7 @@ pub fn install_hook(is_handled: fn() -> bool) {
             }
             _ => {
                 print(info);
-                stderr::finish();
+                stderr::flush();
                 std::process::abort();
             }
         }
@@ -100,7 +100,7 @@ pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
     IS_CONTAINING.set(outer);
     outcome.map_err(|_| {
         CONTAINED.fetch_add(1, Ordering::Relaxed);
-        if let Some(Report { location, reason, backtrace }) = REPORT.take() {
+        if let Some(PanicReport { location, reason, backtrace }) = REPORT.take() {
             let is_captured = backtrace.status() == BacktraceStatus::Captured;
             let backtrace = is_captured.then(|| backtrace.to_string());
             tracing::error!(location, reason, backtrace, "request handler panicked");
@@ -128,7 +128,7 @@ impl Drop for FailStop {
 }
 
 /// Returns the number of panics contained since the process started.
-pub fn contained() -> u64 {
+pub fn contained_count() -> u64 {
     CONTAINED.load(Ordering::Relaxed)
 }
 

@@ -28,7 +28,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 /// Removes group and other permissions from the entries of `dir` that `is_ours` accepts, and from `dir`
 /// itself if it contains nothing else. Skips symbolic links in `dir` and whatever another user owns,
 /// such as the root of a volume. A failure is only logged, because some file systems have no permissions.
-pub fn restrict(dir: &Path, is_ours: impl Fn(&str) -> bool) {
+pub fn restrict_to_owner(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     match restrict_entries(dir, is_ours) {
         Ok(0) => {}
         Ok(changed) => {

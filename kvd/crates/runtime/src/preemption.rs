@@ -12,30 +12,30 @@ use crate::platform;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-const UNTOUCHED: u8 = 0;
+const UNSET: u8 = 0;
 const NORMAL: u8 = 1;
 const BATCH: u8 = 2;
 
-static WANTED: AtomicU8 = AtomicU8::new(UNTOUCHED);
+static TARGET_POLICY: AtomicU8 = AtomicU8::new(UNSET);
 
 thread_local! {
     /// The policy last applied to this thread. A new thread inherits its parent's policy, which is
     /// unknown here.
-    static SET: Cell<u8> = const { Cell::new(UNTOUCHED) };
+    static APPLIED_POLICY: Cell<u8> = const { Cell::new(UNSET) };
 }
 
 /// Sets whether the node is under load. Threads call [`apply_policy`] when they next wake up.
 pub fn set_loaded(is_loaded: bool) {
     match is_loaded {
-        true => WANTED.store(BATCH, Ordering::Relaxed),
-        false => _ = WANTED.fetch_min(NORMAL, Ordering::Relaxed),
+        true => TARGET_POLICY.store(BATCH, Ordering::Relaxed),
+        false => _ = TARGET_POLICY.fetch_min(NORMAL, Ordering::Relaxed),
     }
 }
 
 /// Applies the scheduling policy for the current load to the calling thread.
-pub fn follow() {
-    let wanted = WANTED.load(Ordering::Relaxed);
-    if SET.replace(wanted) != wanted {
-        platform::set_batch_scheduling(wanted == BATCH);
+pub fn apply_policy() {
+    let policy = TARGET_POLICY.load(Ordering::Relaxed);
+    if APPLIED_POLICY.replace(policy) != policy {
+        platform::set_batch_scheduling(policy == BATCH);
     }
 }

@@ -14,18 +14,18 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 /// The maximum size of the queued output. The writer thread may hold the same amount in addition.
-const WAITING_BYTES_MAX: usize = 1024 * 1024;
+const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Dropped lines are reported before the next line, or after this interval if no line follows.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time that the process waits for queued output when it exits.
-const END_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between retries on a full pipe, if another process has made it non-blocking.
-const PIPE_LOOK: Duration = Duration::from_millis(10);
+const PIPE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-static LINES: LazyLock<Lines> = LazyLock::new(Lines::default);
+static LINES: LazyLock<LineQueue> = LazyLock::new(LineQueue::default);
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
 /// The output format of log lines.
@@ -45,43 +45,43 @@ pub enum LogFormat {
 /// # Panics
 ///
 /// Panics if the thread cannot be spawned.
-pub fn begin() -> End {
+pub fn start() -> FlushGuard {
     let thread = std::thread::Builder::new().name("kvd-stderr".into());
-    let work = || LINES.write_all_to(Out::new(io::stderr()));
+    let work = || LINES.write_all_to(Output::new(io::stderr()));
     thread.spawn(work).expect("failed to spawn the stderr thread");
     // The default panic hook would block if standard error is not being read.
-    std::panic::set_hook(Box::new(|info| say(&report(info))));
-    End
+    std::panic::set_hook(Box::new(|info| print_line(&format_panic(info))));
+    FlushGuard
 }
 
 /// A guard returned by [`start`] that flushes the queued output when it is dropped.
-pub struct End;
+pub struct FlushGuard;
 
-impl Drop for End {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
-        finish();
+        flush();
     }
 }
 
 /// Queues one line for standard error.
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     LINES.add(format!("{line}\n").as_bytes());
 }
 
 /// Waits until all queued output has been written, for at most one second.
-pub fn finish() {
-    LINES.finish(END_MAX);
+pub fn flush() {
+    LINES.flush(FLUSH_TIMEOUT);
 }
 
 /// Sets the log format, so that warnings about dropped lines match the other lines. Only the first
 /// call has an effect.
-pub fn looks_like(format: LogFormat) {
+pub fn set_format(format: LogFormat) {
     let _ = FORMAT.set(format); // fails if the format is already set
 }
 
 /// Subscribes to the reason why log lines are being dropped. The value is empty while none are.
-pub fn trouble() -> watch::Receiver<String> {
-    LINES.trouble.subscribe()
+pub fn drop_reason() -> watch::Receiver<String> {
+    LINES.drop_reason.subscribe()
 }
 
 /// A writer that queues output for standard error. Each write must consist of whole lines, and
@@ -99,7 +99,7 @@ impl Write for Stderr {
     }
 }
 
-fn report(info: &PanicHookInfo<'_>) -> String {
+fn format_panic(info: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
     let backtrace = Backtrace::capture();
@@ -111,10 +111,10 @@ fn report(info: &PanicHookInfo<'_>) -> String {
 
 /// The queue of output lines, shared with the writer thread.
 #[derive(Default)]
-struct Lines {
+struct LineQueue {
     queue: Mutex<Queue>,
     changed: Condvar,
-    trouble: watch::Sender<String>,
+    drop_reason: watch::Sender<String>,
 }
 
 #[derive(Default)]
@@ -123,70 +123,70 @@ struct Queue {
     /// The number of lines dropped after `waiting` because the queue was full. No new line is
     /// accepted until the writer has taken this count, so that the warning appears at the position
     /// of the gap.
-    refused: u64,
+    dropped: u64,
     is_writing: bool,
 }
 
 impl Queue {
     fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.refused == 0
+        self.waiting.is_empty() && self.dropped == 0
     }
 }
 
-impl Lines {
+impl LineQueue {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn add(&self, lines: &[u8]) {
         let mut queue = self.lock();
-        if queue.refused == 0 && queue.waiting.len() + lines.len() <= WAITING_BYTES_MAX {
+        if queue.dropped == 0 && queue.waiting.len() + lines.len() <= QUEUE_BYTES_MAX {
             queue.waiting.extend_from_slice(lines);
         } else {
-            queue.refused += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
-            self.set_trouble(NOT_TAKEN);
+            queue.dropped += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
+            self.set_drop_reason(QUEUE_FULL_REASON);
         }
         drop(queue);
         self.changed.notify_all();
     }
 
-    fn set_trouble(&self, why: &str) {
-        self.trouble.send_if_modified(|trouble| {
-            let is_news = trouble.is_empty() != why.is_empty();
-            if is_news {
-                why.clone_into(trouble);
+    fn set_drop_reason(&self, why: &str) {
+        self.drop_reason.send_if_modified(|current| {
+            let has_changed = current.is_empty() != why.is_empty();
+            if has_changed {
+                why.clone_into(current);
             }
-            is_news
+            has_changed
         });
     }
 
-    fn write_all_to(&self, mut out: Out<impl Write>) {
+    fn write_all_to(&self, mut out: Output<impl Write>) {
         loop {
             self.write_next_to(&mut out);
         }
     }
 
     /// Waits for the next queued lines and writes them.
-    fn write_next_to(&self, out: &mut Out<impl Write>) {
-        let (lines, refused) = self.next(out.missing > 0);
-        lines.split_inclusive(|byte| *byte == b'\n').for_each(|line| out.line(line));
-        if refused > 0 {
-            out.miss(refused, NOT_TAKEN);
+    fn write_next_to(&self, out: &mut Output<impl Write>) {
+        let (lines, dropped) = self.take_pending(out.dropped > 0);
+        lines.split_inclusive(|byte| *byte == b'\n').for_each(|line| out.write_line(line));
+        if dropped > 0 {
+            out.record_dropped(dropped, QUEUE_FULL_REASON);
         }
-        let _ = out.tell(); // retried on the next call if it fails
-        self.set_trouble(if out.missing > 0 { &out.why } else { "" });
+        let _ = out.report_dropped(); // retried on the next call if it fails
+        self.set_drop_reason(if out.dropped > 0 { &out.reason } else { "" });
     }
 
     /// Waits for queued output, and returns it with the number of lines dropped after it. If
     /// `has_unreported_drops` is set, the wait times out and the result may be empty.
-    fn next(&self, is_to_tell: bool) -> (Vec<u8>, u64) {
+    fn take_pending(&self, has_unreported_drops: bool) -> (Vec<u8>, u64) {
         let mut queue = self.lock();
         queue.is_writing = false;
         self.changed.notify_all(); // wakes callers that are waiting in `flush`
         let is_empty = |queue: &mut Queue| queue.is_empty();
-        queue = match is_to_tell {
+        queue = match has_unreported_drops {
             true => {
-                let waited = self.changed.wait_timeout_while(queue, TELL_AFTER, is_empty);
+                let waited = self.changed.wait_timeout_while(queue, DROP_REPORT_INTERVAL, is_empty);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
             false => {
@@ -195,49 +195,53 @@ impl Lines {
             }
         };
         queue.is_writing = true;
-        (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.refused))
+        (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.dropped))
     }
 
-    fn finish(&self, patience: Duration) {
+    fn flush(&self, timeout: Duration) {
         let is_busy = |queue: &mut Queue| queue.is_writing || !queue.is_empty();
-        let _ = self.changed.wait_timeout_while(self.lock(), patience, is_busy);
+        let _ = self.changed.wait_timeout_while(self.lock(), timeout, is_busy);
     }
 }
 
-const NOT_TAKEN: &str = "standard error was not read fast enough";
+const QUEUE_FULL_REASON: &str = "standard error was not read fast enough";
 
 /// The output destination, and the count of lines that could not be written to it.
-struct Out<W> {
-    to: W,
+struct Output<W> {
+    writer: W,
     /// Whether the last line was only partially written.
     is_torn: bool,
     /// The number of lines dropped since the last successful write.
-    missing: u64,
-    why: String,
+    dropped: u64,
+    reason: String,
 }
 
-impl<W: Write> Out<W> {
+impl<W: Write> Output<W> {
     fn new(to: W) -> Self {
-        Self { to, is_torn: false, missing: 0, why: String::new() }
+        Self { writer: to, is_torn: false, dropped: 0, reason: String::new() }
     }
 
-    fn miss(&mut self, lines: u64, why: &str) {
-        self.missing += lines;
-        why.clone_into(&mut self.why);
+    fn record_dropped(&mut self, lines: u64, why: &str) {
+        self.dropped += lines;
+        why.clone_into(&mut self.reason);
     }
 
-    fn line(&mut self, line: &[u8]) {
-        if let Err(error) = self.tell().and_then(|()| self.write(line)) {
-            self.miss(1, &error.to_string());
+    fn write_line(&mut self, line: &[u8]) {
+        if let Err(error) = self.report_dropped().and_then(|()| self.write(line)) {
+            self.record_dropped(1, &error.to_string());
         }
     }
 
     /// Writes a warning about dropped lines, if there are any.
-    fn tell(&mut self) -> io::Result<()> {
-        if self.missing > 0 {
-            let said = missing(self.missing, &self.why, FORMAT.get().copied().unwrap_or_default());
-            self.write(said.as_bytes())?;
-            self.missing = 0;
+    fn report_dropped(&mut self) -> io::Result<()> {
+        if self.dropped > 0 {
+            let warning = format_drop_warning(
+                self.dropped,
+                &self.reason,
+                FORMAT.get().copied().unwrap_or_default(),
+            );
+            self.write(warning.as_bytes())?;
+            self.dropped = 0;
         }
         Ok(())
     }
@@ -251,7 +255,7 @@ impl<W: Write> Out<W> {
 
     fn write_bytes(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            match self.to.write(bytes) {
+            match self.writer.write(bytes) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     bytes = &bytes[written..];
@@ -259,7 +263,7 @@ impl<W: Write> Out<W> {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    std::thread::sleep(PIPE_LOOK);
+                    std::thread::sleep(PIPE_RETRY_INTERVAL);
                 }
                 Err(error) => return Err(error),
             }
@@ -269,7 +273,7 @@ impl<W: Write> Out<W> {
 }
 
 /// Formats the warning that replaces dropped log lines.
-fn missing(lines: u64, why: &str, format: LogFormat) -> String {
+fn format_drop_warning(lines: u64, why: &str, format: LogFormat) -> String {
     let what = match lines {
         1 => "1 log line was dropped".to_owned(),
         lines => format!("{lines} log lines were dropped"),
@@ -294,18 +298,18 @@ mod tests {
 
     /// A writer that accepts only `capacity` more bytes.
     struct Disk {
-        holds: Vec<u8>,
-        room: usize,
+        contents: Vec<u8>,
+        capacity: usize,
     }
 
     impl Write for Disk {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let taken = bytes.len().min(self.room);
+            let taken = bytes.len().min(self.capacity);
             if taken == 0 {
                 return Err(ErrorKind::StorageFull.into());
             }
-            self.holds.extend(&bytes[..taken]);
-            self.room -= taken;
+            self.contents.extend(&bytes[..taken]);
+            self.capacity -= taken;
             Ok(taken)
         }
 
@@ -314,38 +318,37 @@ mod tests {
         }
     }
 
-    fn lines(out: &Out<Disk>) -> Vec<&str> {
-        std::str::from_utf8(&out.to.holds).unwrap().lines().collect()
+    fn lines(out: &Output<Disk>) -> Vec<&str> {
+        std::str::from_utf8(&out.writer.contents).unwrap().lines().collect()
     }
 
     #[test]
-    fn what_a_full_disk_does_not_take_is_counted_in_its_place() {
-        let log = Lines::default();
-        let mut out = Out::new(Disk { holds: Vec::new(), room: "one\ntw".len() });
+    fn lines_dropped_on_a_full_disk_are_replaced_by_a_warning() {
+        let log = LineQueue::default();
+        let mut out = Output::new(Disk { contents: Vec::new(), capacity: "one\ntw".len() });
         log.add(b"one\n");
         log.add(b"two\nthree\n");
         log.write_next_to(&mut out);
         assert_eq!(lines(&out), ["one", "tw"]);
-        assert!(!log.trouble.borrow().is_empty());
+        assert!(!log.drop_reason.borrow().is_empty());
         // Space becomes available again.
-        out.to.room = usize::MAX;
+        out.writer.capacity = usize::MAX;
         log.add(b"four\n");
         log.write_next_to(&mut out);
-        let [_, _, told, "four"] = lines(&out)[..] else { panic!("{:?}", lines(&out)) };
-        assert!(told.contains(" WARN 2 log lines were dropped: "), "{told}");
-        assert!(log.trouble.borrow().is_empty());
+        let [_, _, warning, "four"] = lines(&out)[..] else { panic!("{:?}", lines(&out)) };
+        assert!(warning.contains(" WARN 2 log lines were dropped: "), "{warning}");
+        assert!(log.drop_reason.borrow().is_empty());
     }
 
     #[test]
-    fn what_nobody_takes_is_bounded_and_what_is_missing_is_told_between_what_came_before_and_after()
-    {
-        let log = Lines::default();
-        let mut out = Out::new(Disk { holds: Vec::new(), room: usize::MAX });
+    fn queue_is_bounded_and_the_warning_marks_the_position_of_the_gap() {
+        let log = LineQueue::default();
+        let mut out = Output::new(Disk { contents: Vec::new(), capacity: usize::MAX });
         let line = [&[b'x'; 1023][..], b"\n"].concat();
-        (0..WAITING_BYTES_MAX / line.len() + 7).for_each(|_| log.add(&line));
+        (0..QUEUE_BYTES_MAX / line.len() + 7).for_each(|_| log.add(&line));
         log.add(b"short\n"); // would fit, but must not precede the warning
-        assert_eq!(log.lock().waiting.len(), WAITING_BYTES_MAX);
-        assert_eq!(*log.trouble.borrow(), NOT_TAKEN);
+        assert_eq!(log.lock().waiting.len(), QUEUE_BYTES_MAX);
+        assert_eq!(*log.drop_reason.borrow(), QUEUE_FULL_REASON);
         log.write_next_to(&mut out);
         log.add(b"after\n");
         log.write_next_to(&mut out);
@@ -353,12 +356,12 @@ mod tests {
         assert_eq!(all.len(), 1024 + 2);
         assert!(all[1024].contains("8 log lines were dropped"), "{}", all[1024]);
         assert_eq!(all[1025], "after");
-        assert!(log.trouble.borrow().is_empty());
+        assert!(log.drop_reason.borrow().is_empty());
     }
 
     #[test]
-    fn what_is_missing_is_told_as_the_other_lines_are() {
-        let line = missing(3, "No \"space\"", LogFormat::Json);
+    fn dropped_lines_warning_uses_the_log_format() {
+        let line = format_drop_warning(3, "No \"space\"", LogFormat::Json);
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!((&line["level"], &line["fields"]["lines"]), (&"WARN".into(), &3.into()));
     }

@@ -14,21 +14,21 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The niceness added to client threads. On a contended core, a client thread gets a third of the
 /// CPU share of a peer thread.
-const NICER_BY: i32 = 5;
+const CLIENT_NICENESS_OFFSET: i32 = 5;
 
 thread_local! {
-    static IS_FOR_CLIENTS: Cell<bool> = const { Cell::new(false) };
+    static IS_CLIENT_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Returns whether the caller is running on a client thread.
-pub fn is_for_clients() -> bool {
-    IS_FOR_CLIENTS.get()
+pub fn is_client_thread() -> bool {
+    IS_CLIENT_THREAD.get()
 }
 
 /// Returns the number of worker threads in each of the two runtimes, which together have one thread
 /// per CPU. With twice as many, the threads wake each other constantly and a request costs a sixth
 /// more.
-pub fn workers() -> usize {
+pub fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
 }
 
@@ -43,15 +43,17 @@ impl ClientThreads {
     /// Fails if the operating system cannot create the threads.
     pub fn start() -> io::Result<Self> {
         // Compute an absolute value once, because a thread inherits the niceness of its parent.
-        let niceness = (getpriority_process(None).unwrap_or(0) + NICER_BY).min(19);
+        let niceness = (getpriority_process(None).unwrap_or(0) + CLIENT_NICENESS_OFFSET).min(19);
         let mut threads = Builder::new_multi_thread();
-        threads.enable_all().worker_threads(workers()).thread_name("kvd-clients").on_thread_start(
-            move || {
-                IS_FOR_CLIENTS.set(true);
+        threads
+            .enable_all()
+            .worker_threads(worker_count())
+            .thread_name("kvd-clients")
+            .on_thread_start(move || {
+                IS_CLIENT_THREAD.set(true);
                 platform::set_thread_niceness(niceness);
-            },
-        );
-        threads.on_thread_unpark(crate::preemption::follow);
+            });
+        threads.on_thread_unpark(crate::preemption::apply_policy);
         threads.build().map(|runtime| Self(Some(runtime)))
     }
 

@@ -3,7 +3,7 @@
 //! Production code uses a real directory. Tests use a simulated disk that can lose power, tear
 //! writes and report success for syncs that it did not perform.
 
-use kvd_runtime::permissions::{create_private_dir, private_file, restrict};
+use kvd_runtime::permissions::{create_private_dir, private_file, restrict_to_owner};
 use kvd_runtime::platform;
 use std::fmt;
 use std::fs::{self, File};
@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-const PAGE: [u8; 4096] = [0; 4096];
+const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
 /// The number of bytes written between syncs while a new file is zero-filled. The limit exists
 /// because concurrent syncs of other files wait for this data.
-const FILLED_AT_ONCE: u64 = 2 * 1024 * 1024;
+const FILL_SYNC_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A flat set of named files.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {
@@ -30,41 +30,41 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// Removes a file. The change is durable only after [`Disk::sync_directory`].
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes all preceding file creations, renames and removals durable.
-    fn sync_names(&self) -> io::Result<()>;
+    fn sync_directory(&self) -> io::Result<()>;
     /// Returns the length of a file in bytes.
     fn len(&self, name: &str) -> io::Result<u64> {
         self.open(name)?.len()
     }
     /// Returns the disk space allocated to a file, in bytes. For a sparse file this is less than
     /// its length.
-    fn used(&self, name: &str) -> io::Result<u64> {
+    fn allocated_bytes(&self, name: &str) -> io::Result<u64> {
         self.len(name)
     }
     /// Returns the capacity and free space of the file system.
-    fn room(&self) -> Room {
-        Room::default()
+    fn disk_space(&self) -> DiskSpace {
+        DiskSpace::default()
     }
     /// Returns the location of the directory, for use in messages.
-    fn place(&self) -> String;
+    fn location(&self) -> String;
 }
 
 /// The capacity and free space of a file system. A total of zero means that they are unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Room {
+pub struct DiskSpace {
     /// The capacity of the file system in bytes.
     pub total_bytes: u64,
     /// The free space available to kvd, in bytes.
     pub free_bytes: u64,
     /// The free space that is not available to kvd, in bytes. Most file systems reserve some space
     /// for root.
-    pub withheld_bytes: u64,
+    pub root_reserved_bytes: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// Returns the used space plus the free space available to kvd, in bytes. Disk utilization is
     /// measured against this value.
     pub fn usable_bytes(&self) -> u64 {
-        self.total_bytes.saturating_sub(self.withheld_bytes)
+        self.total_bytes.saturating_sub(self.root_reserved_bytes)
     }
 }
 
@@ -90,12 +90,12 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     ///
     /// After a failed sync, the page cache can hold pages that are marked clean but never reached
     /// the disk (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
-    fn forget_cached(&self) -> io::Result<()> {
+    fn evict_cached(&self) -> io::Result<()> {
         Ok(())
     }
     /// Writes `len` zero bytes to a new file and syncs them, so that later syncs do not have to
     /// update file system metadata.
-    fn fill(&self, len: u64) -> io::Result<()>;
+    fn zero_fill(&self, len: u64) -> io::Result<()>;
     /// Replaces the contents of the file with `len` zero bytes and allocates their disk space
     /// immediately.
     fn allocate(&self, len: u64) -> io::Result<()>;
@@ -114,8 +114,8 @@ pub fn is_full(error: &io::Error) -> bool {
 /// Implements [`DiskFile::allocate`] with ordinary writes, for systems without preallocation.
 pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     file.set_len(0)?;
-    for at in (0..len).step_by(PAGE.len()) {
-        file.write_at(at, &PAGE[..PAGE.len().min((len - at) as usize)])?;
+    for at in (0..len).step_by(ZERO_PAGE.len()) {
+        file.write_at(at, &ZERO_PAGE[..ZERO_PAGE.len().min((len - at) as usize)])?;
     }
     Ok(())
 }
@@ -125,9 +125,9 @@ pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
 /// The file is written one page at a time. Larger writes would make the page cache use larger
 /// folios, and every later write would cause a whole folio to be written back.
 pub fn fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
-    for at in (0..len).step_by(PAGE.len()) {
-        file.write_at(at, &PAGE)?;
-        if (at + PAGE.len() as u64).is_multiple_of(FILLED_AT_ONCE) {
+    for at in (0..len).step_by(ZERO_PAGE.len()) {
+        file.write_at(at, &ZERO_PAGE)?;
+        if (at + ZERO_PAGE.len() as u64).is_multiple_of(FILL_SYNC_BYTES) {
             file.sync()?;
         }
     }
@@ -145,7 +145,7 @@ impl RealDisk {
     /// Opens the directory at `path`, creating it if it does not exist.
     pub fn new(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
-        restrict(path, |_| true);
+        restrict_to_owner(path, |_| true);
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
@@ -174,7 +174,7 @@ impl Disk for RealDisk {
         fs::remove_file(self.path.join(name))
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
 
@@ -183,29 +183,29 @@ impl Disk for RealDisk {
         Ok(fs::metadata(self.path.join(name))?.len())
     }
 
-    fn used(&self, name: &str) -> io::Result<u64> {
+    fn allocated_bytes(&self, name: &str) -> io::Result<u64> {
         Ok(fs::metadata(self.path.join(name))?.blocks() * 512)
     }
 
-    fn room(&self) -> Room {
+    fn disk_space(&self) -> DiskSpace {
         match rustix::fs::statvfs(&self.path) {
-            Ok(fs) => Room {
+            Ok(fs) => DiskSpace {
                 total_bytes: fs.f_blocks * fs.f_frsize,
                 free_bytes: fs.f_bavail * fs.f_frsize,
-                withheld_bytes: fs.f_bfree.saturating_sub(fs.f_bavail) * fs.f_frsize,
+                root_reserved_bytes: fs.f_bfree.saturating_sub(fs.f_bavail) * fs.f_frsize,
             },
-            Err(_) => Room::default(), // reported as unknown
+            Err(_) => DiskSpace::default(), // reported as unknown
         }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.path.display().to_string()
     }
 }
 
 /// Runs work that may block on the disk. On a tokio worker thread, the worker's other tasks are
 /// handed to another thread first.
-fn waiting<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
@@ -225,7 +225,7 @@ impl DiskFile for RealFile {
         if platform::read_cached(&self.0, offset, out) {
             return Ok(());
         }
-        waiting(|| self.0.read_exact_at(out, offset))
+        run_blocking(|| self.0.read_exact_at(out, offset))
     }
 
     fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {
@@ -248,11 +248,11 @@ impl DiskFile for RealFile {
         self.0.sync_data()
     }
 
-    fn forget_cached(&self) -> io::Result<()> {
+    fn evict_cached(&self) -> io::Result<()> {
         platform::evict_cached(&self.0)
     }
 
-    fn fill(&self, len: u64) -> io::Result<()> {
+    fn zero_fill(&self, len: u64) -> io::Result<()> {
         // Direct I/O needs a tenth of the CPU time, but is not available everywhere.
         match platform::write_zeros_direct(&self.0, len) {
             Err(error) if !is_full(&error) => fill_by_pages(self, len),
@@ -276,15 +276,15 @@ impl DiskFile for RealFile {
 /// Adapts a [`DiskFile`] to redb's storage interface, and saves the first I/O error. redb returns
 /// that error only once, and afterwards reports only that an earlier operation failed.
 #[derive(Debug)]
-pub struct Backend {
+pub struct RedbBackend {
     /// The underlying database file.
     pub file: Box<dyn DiskFile>,
     /// The first I/O error, shared with the code that reports why the store stopped.
     pub first_error: Arc<OnceLock<String>>,
 }
 
-impl Backend {
-    fn noted<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
+impl RedbBackend {
+    fn record_error<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &outcome {
             self.first_error.get_or_init(|| error.to_string());
         }
@@ -292,25 +292,25 @@ impl Backend {
     }
 }
 
-impl redb::StorageBackend for Backend {
+impl redb::StorageBackend for RedbBackend {
     fn len(&self) -> io::Result<u64> {
-        self.noted(self.file.len())
+        self.record_error(self.file.len())
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.noted(self.file.read_at(offset, out))
+        self.record_error(self.file.read_at(offset, out))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.noted(self.file.set_len(len))
+        self.record_error(self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.noted(self.file.sync())
+        self.record_error(self.file.sync())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.noted(self.file.write_at(offset, data))
+        self.record_error(self.file.write_at(offset, data))
     }
 }
 
@@ -320,45 +320,48 @@ mod tests {
     use super::*;
 
     /// Returns the number of bytes that this thread has caused to be written to disk.
-    fn written() -> u64 {
+    fn thread_write_bytes() -> u64 {
         let io = fs::read_to_string("/proc/thread-self/io").unwrap();
         let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
         line.parse().unwrap()
     }
 
     #[test]
-    fn a_new_file_is_filled_and_little_is_written_there_later() {
+    fn zero_fill_allocates_the_file_without_later_write_amplification() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
-        for len in [PAGE.len(), 194 * PAGE.len()] {
+        for len in [ZERO_PAGE.len(), 194 * ZERO_PAGE.len()] {
             let file = disk.open("file").unwrap();
-            file.fill(len as u64).unwrap();
+            file.zero_fill(len as u64).unwrap();
             assert_eq!(file.len().unwrap(), len as u64);
-            assert!(disk.used("file").unwrap() >= len as u64, "the file is sparse");
-            let before = written();
-            file.write_at(0, &[2; PAGE.len()]).unwrap();
+            assert!(disk.allocated_bytes("file").unwrap() >= len as u64, "the file is sparse");
+            let before = thread_write_bytes();
+            file.write_at(0, &[2; ZERO_PAGE.len()]).unwrap();
             file.sync().unwrap();
-            let more = written() - before;
-            assert!(more <= 4 * PAGE.len() as u64, "a one-page write caused {more} bytes of disk writes");
+            let more = thread_write_bytes() - before;
+            assert!(
+                more <= 4 * ZERO_PAGE.len() as u64,
+                "a one-page write caused {more} bytes of disk writes"
+            );
         }
     }
 
     #[test]
-    fn little_is_written_where_much_was_read() {
+    fn sequential_reads_do_not_cause_write_amplification() {
         const PAGES: usize = 1024;
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
         let file = disk.open("file").unwrap();
         (0..PAGES).for_each(|page| file.write_at(page as u64 * 4096, &[1; 4096]).unwrap());
         file.sync().unwrap();
-        file.forget_cached().unwrap();
+        file.evict_cached().unwrap();
         let file = disk.open("file").unwrap();
         let mut page = [0; 4096];
         (0..PAGES).for_each(|at| file.read_at(at as u64 * 4096, &mut page).unwrap());
-        let before = written();
+        let before = thread_write_bytes();
         file.write_at(PAGES as u64 / 2 * 4096, &[2; 4096]).unwrap();
         file.sync().unwrap();
-        let more = written() - before;
+        let more = thread_write_bytes() - before;
         assert!(more <= 16 * 4096, "a one-page write caused {more} bytes of disk writes");
     }
 }

@@ -32,11 +32,11 @@ mod throttle;
 mod value_log_gc;
 mod writer;
 
-pub use compaction::Compaction;
+pub use compaction::CompactionProgress;
 pub use hint_totals::HintTotals;
-pub use job::{Answer, Decided, Made, Prepared};
-pub use merkle::{Digests, Left};
+pub use job::{Completion, PaxosResult, PrepareResult, PreparedWrite};
+pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
-pub use scan::Proven;
-pub use state::{Activity, StoreOptions};
-pub use store::{Encoded, Facts, Store};
+pub use scan::VerifiedPage;
+pub use state::{StoreMetrics, StoreOptions};
+pub use store::{EncodedCopy, Store, StoreStats};

@@ -1,6 +1,6 @@
 //! The error type for store operations.
 
-use kvd_core::version::object::WriteRefused;
+use kvd_core::version::object::WriteRejection;
 
 /// An error returned by a store operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,5 +21,5 @@ pub enum StoreError {
     /// A client write was rejected, for example because it exceeds a limit. The write was not
     /// applied.
     #[error(transparent)]
-    Refused(#[from] WriteRefused),
+    Refused(#[from] WriteRejection),
 }

@@ -27,7 +27,7 @@ use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
 use kvd_core::membership::start::Start;
 use kvd_runtime::clock;
-use kvd_runtime::permissions::{create_private_dir, private_file, restrict};
+use kvd_runtime::permissions::{create_private_dir, private_file, restrict_to_owner};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -41,12 +41,12 @@ use std::path::{Path, PathBuf};
 ///
 /// Each version after 4 means that the next protocol level is active. A build that does not support
 /// that level rejects the directory by its version, without having to know any new key in the file.
-pub const FORMAT: u32 = format_of(Level::NEWEST);
+pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
 /// The version of a directory in which no protocol level has been activated.
 const FORMAT_UNANNOUNCED: u32 = 4;
 
-const fn format_of(level: Level) -> u32 {
+const fn format_for_level(level: Level) -> u32 {
     FORMAT_UNANNOUNCED + level.0.saturating_sub(Level::UNANNOUNCED.0)
 }
 
@@ -72,14 +72,14 @@ pub enum DirectoryError {
         "{0} is not a kvd data directory: it contains {1} but no {IDENTITY_FILE}; use an empty \
          or new --data-dir"
     )]
-    Foreign(PathBuf, String),
+    NotDataDirectory(PathBuf, String),
     /// The directory contains files from two different nodes.
     #[error(
         "data directory {path} contains files from two nodes: {IDENTITY_FILE} belongs to node \
          {outside}, but the database belongs to node {inside}; restore the files of a single \
          node, or start with an empty --data-dir"
     )]
-    Mixed {
+    NodeMismatch {
         /// The path of the data directory.
         path: PathBuf,
         /// The node UID in the identity file.
@@ -107,7 +107,7 @@ pub enum DirectoryError {
     },
     /// The identity file is corrupt.
     #[error("failed to parse {0}: {1}; restore the file from a backup")]
-    Damaged(PathBuf, String),
+    Corrupt(PathBuf, String),
     /// An I/O operation on the directory or one of its files failed.
     #[error("failed to {action} {path}")]
     Io {
@@ -123,7 +123,7 @@ pub enum DirectoryError {
 /// The contents of `identity.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Facts {
+struct IdentityFile {
     format: u32,
     uid: String,
     incarnation: String,
@@ -147,25 +147,25 @@ struct Facts {
 
 /// A locked data directory and the identity of the node that owns it.
 #[derive(Debug)]
-pub struct Directory {
+pub struct DataDirectory {
     path: PathBuf,
-    facts: Facts,
+    identity: IdentityFile,
     uid: Uid,
     /// The incarnation currently in use.
     incarnation: Incarnation,
     /// The new incarnation created by this start.
-    begun: Incarnation,
+    new_incarnation: Incarnation,
     /// The previous incarnation, if it ended with a clean shutdown and peers have not yet confirmed
     /// or rejected it.
     resumable: Option<Incarnation>,
     /// The log position recovered at this start.
-    recovered: u64,
+    recovered_position: u64,
     /// Whether this start has learned of a data loss, even if the data has been recovered since.
     knows_loss: bool,
     _lock: File,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Locks the directory at `path`, creating it if necessary, and reads the node's identity. The
     /// store then calls [`DataDirectory::begin_boot`] once it has read the database.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
@@ -175,27 +175,27 @@ impl Directory {
             synced.map_err(io_error(path, "sync the parent of the data directory"))?;
         }
         let lock = lock(path)?;
-        let facts = match read_facts(path)? {
-            Some(facts) => facts,
-            None => new_facts(path)?,
+        let identity = match read_identity(path)? {
+            Some(identity) => identity,
+            None => new_identity(path)?,
         };
-        let uid = parse_hex(path, &facts.uid).map(Uid)?;
-        let incarnation = parse_hex(path, &facts.incarnation).map(Incarnation)?;
+        let uid = parse_hex(path, &identity.uid).map(Uid)?;
+        let incarnation = parse_hex(path, &identity.incarnation).map(Incarnation)?;
         // Change permissions only now that the directory is known to belong to a node.
-        restrict(path, is_node_file);
+        restrict_to_owner(path, is_node_file);
         let directory = Self {
             path: path.to_owned(),
-            recovered: 0,
-            knows_loss: facts.lost_data,
-            facts,
+            recovered_position: 0,
+            knows_loss: identity.lost_data,
+            identity,
             uid,
             incarnation,
-            begun: incarnation,
+            new_incarnation: incarnation,
             resumable: None,
             _lock: lock,
         };
         if directory.is_new() {
-            directory.write_facts()?; // must be durable before a database refers to this node
+            directory.write_identity()?; // must be durable before a database refers to this node
         }
         Ok(directory)
     }
@@ -205,68 +205,72 @@ impl Directory {
     ///
     /// Returns the new boot ID. The caller must write it to every shard and then call
     /// [`DataDirectory::finish_boot`].
-    pub fn begin_life(
+    pub fn begin_boot(
         &mut self,
-        mark_inside: Option<u128>,
-        lives: &[Option<u128>],
+        database_mark: Option<u128>,
+        boot_ids: &[Option<u128>],
     ) -> Result<u128, DirectoryError> {
-        let mark_outside = self.facts.stop_mark.take();
-        let mark_outside = mark_outside.and_then(|mark| u128::from_str_radix(&mark, 16).ok());
-        let ended_cleanly = mark_outside.is_some() && mark_outside == mark_inside;
+        let identity_mark = self.identity.stop_mark.take();
+        let identity_mark = identity_mark.and_then(|mark| u128::from_str_radix(&mark, 16).ok());
+        let ended_cleanly = identity_mark.is_some() && identity_mark == database_mark;
         self.resumable = Some(self.incarnation).filter(|_| ended_cleanly);
-        let known = |life: &Option<u128>| self.facts.lives.contains(&life_name(*life));
-        if self.facts.born {
+        let known =
+            |boot_id: &Option<u128>| self.identity.lives.contains(&format_boot_id(*boot_id));
+        if self.identity.born {
             // The mark is written to the database first and removed from the identity file first. A
             // mark that is only in the identity file therefore means that the database was
             // replaced.
-            let replaced = mark_outside.is_some() && !ended_cleanly;
-            if replaced || (!self.facts.lives.is_empty() && !lives.iter().all(known)) {
-                self.note_lost_data("the database or identity.toml was restored from an older copy");
+            let replaced = identity_mark.is_some() && !ended_cleanly;
+            if replaced || (!self.identity.lives.is_empty() && !boot_ids.iter().all(known)) {
+                self.set_data_loss("the database or identity.toml was restored from an older copy");
             }
-            self.begin();
+            self.begin_incarnation();
         }
-        let life = clock::random_u128();
+        let boot_id = clock::random_u128();
         // After a crash while the shards are being updated, the next start may find any of these
         // IDs.
-        let may_be_found = lives.iter().copied().chain([Some(life)]);
-        let may_be_found: BTreeSet<String> = may_be_found.map(life_name).collect();
-        self.facts.lives = may_be_found.into_iter().collect();
-        self.facts.born = true;
-        self.facts.starts += 1;
-        self.write_facts()?;
-        Ok(life)
+        let accepted_ids = boot_ids.iter().copied().chain([Some(boot_id)]);
+        let accepted_ids: BTreeSet<String> = accepted_ids.map(format_boot_id).collect();
+        self.identity.lives = accepted_ids.into_iter().collect();
+        self.identity.born = true;
+        self.identity.starts += 1;
+        self.write_identity()?;
+        Ok(boot_id)
     }
 
     /// Returns whether an earlier boot completed, which means that a log exists. Must be called
     /// before [`DataDirectory::begin_boot`].
-    pub fn has_begun(&self) -> bool {
-        self.facts.born && matches!(&self.facts.lives[..], [life] if *life != life_name(None))
+    pub fn has_booted(&self) -> bool {
+        self.identity.born
+            && matches!(&self.identity.lives[..], [boot_id] if *boot_id != format_boot_id(None))
     }
 
     /// Records that every shard contains `boot_id` and that the log exists. From now on, a shard
     /// with an earlier boot ID is recognized as an older copy.
-    pub fn life_begun(&mut self, life: u128) -> Result<(), DirectoryError> {
-        self.facts.lives = vec![life_name(Some(life))];
-        self.write_facts()
+    pub fn finish_boot(&mut self, boot_id: u128) -> Result<(), DirectoryError> {
+        self.identity.lives = vec![format_boot_id(Some(boot_id))];
+        self.write_identity()
     }
 
     /// Records that the entire database is missing. This start creates a new database and a new
     /// incarnation.
-    pub fn wiped(&mut self) -> Result<(), DirectoryError> {
-        self.begin();
-        self.facts.born = false;
-        self.lost_data("the store directory is empty, but this node previously had a database")
+    pub fn mark_wiped(&mut self) -> Result<(), DirectoryError> {
+        self.begin_incarnation();
+        self.identity.born = false;
+        self.record_data_loss(
+            "the store directory is empty, but this node previously had a database",
+        )
     }
 
     /// Persists the data-loss flag and logs `why`. The flag stays set until
     /// [`DataDirectory::clear_data_loss`] is called.
-    pub fn lost_data(&mut self, why: &str) -> Result<(), DirectoryError> {
-        self.note_lost_data(why);
-        self.write_facts()
+    pub fn record_data_loss(&mut self, why: &str) -> Result<(), DirectoryError> {
+        self.set_data_loss(why);
+        self.write_identity()
     }
 
-    fn note_lost_data(&mut self, why: &str) {
-        (self.facts.lost_data, self.knows_loss) = (true, true);
+    fn set_data_loss(&mut self, why: &str) {
+        (self.identity.lost_data, self.knows_loss) = (true, true);
         tracing::error!(
             why,
             "possible loss of acknowledged writes; this node does not count toward read quorums \
@@ -275,14 +279,14 @@ impl Directory {
     }
 
     /// Clears the data-loss flag after all missing writes have been recovered from other replicas.
-    pub fn is_level(&mut self) -> Result<(), DirectoryError> {
-        self.facts.lost_data = false;
-        self.write_facts()
+    pub fn clear_data_loss(&mut self) -> Result<(), DirectoryError> {
+        self.identity.lost_data = false;
+        self.write_identity()
     }
 
     /// Returns whether acknowledged writes may be missing.
     pub fn has_lost_data(&self) -> bool {
-        self.facts.lost_data
+        self.identity.lost_data
     }
 
     /// Resumes and returns the previous incarnation, if it is resumable. Call this after every
@@ -295,53 +299,54 @@ impl Directory {
     /// Handles a peer's report that it has seen start number `later` of this node, which means that
     /// the directory is an older copy and has lost writes. Begins and returns a new incarnation
     /// with a higher start count.
-    pub fn forgot(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
+    pub fn handle_later_start(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
         self.resumable = None;
-        self.begin();
-        self.facts.starts = self.facts.starts.max(later) + 1;
-        self.lost_data("a peer has seen a later start of this node")?;
+        self.begin_incarnation();
+        self.identity.starts = self.identity.starts.max(later) + 1;
+        self.record_data_loss("a peer has seen a later start of this node")?;
         Ok(self.incarnation)
     }
 
     /// Handles a peer's report of a log position beyond the recovered one. Either the log was
     /// restored from a copy taken while the node was running, or its tail was lost. Returns false
     /// if this start already knows of a data loss.
-    pub fn forgot_data(&mut self) -> Result<bool, DirectoryError> {
+    pub fn handle_later_log_position(&mut self) -> Result<bool, DirectoryError> {
         if self.knows_loss {
             return Ok(false);
         }
         self.resumable = None;
-        self.lost_data("a peer has seen a later WAL position than this node recovered").map(|()| true)
+        self.record_data_loss("a peer has seen a later WAL position than this node recovered")
+            .map(|()| true)
     }
 
     /// Sets the log position that was recovered at startup.
-    pub fn recovered(&mut self, position: u64) {
-        self.recovered = position;
+    pub fn set_recovered_position(&mut self, position: u64) {
+        self.recovered_position = position;
     }
 
-    fn begin(&mut self) {
-        self.begun = Incarnation(clock::random_u128());
-        self.incarnation = self.begun;
-        self.facts.incarnation = self.begun.to_string();
+    fn begin_incarnation(&mut self) {
+        self.new_incarnation = Incarnation(clock::random_u128());
+        self.incarnation = self.new_incarnation;
+        self.identity.incarnation = self.new_incarnation.to_string();
     }
 
     /// Records a clean shutdown, so that the next start may resume this incarnation. All data must
     /// be durable, and the database must already contain `mark`.
-    pub fn stopped_cleanly(&mut self, mark: u128) -> Result<(), DirectoryError> {
-        self.facts.incarnation = self.incarnation.to_string();
-        self.facts.stop_mark = Some(format!("{mark:032x}"));
-        self.write_facts()
+    pub fn record_clean_shutdown(&mut self, mark: u128) -> Result<(), DirectoryError> {
+        self.identity.incarnation = self.incarnation.to_string();
+        self.identity.stop_mark = Some(format!("{mark:032x}"));
+        self.write_identity()
     }
 
     /// Returns the cluster's active protocol level.
     pub fn protocol_level(&self) -> Level {
-        Level(Level::UNANNOUNCED.0 + self.facts.format - FORMAT_UNANNOUNCED)
+        Level(Level::UNANNOUNCED.0 + self.identity.format - FORMAT_UNANNOUNCED)
     }
 
     /// Persists the active protocol level. Builds below that level can no longer open the directory.
     pub fn set_protocol_level(&mut self, level: Level) -> Result<(), DirectoryError> {
-        let before = std::mem::replace(&mut self.facts.format, format_of(level));
-        self.write_facts().inspect_err(|_| self.facts.format = before)
+        let before = std::mem::replace(&mut self.identity.format, format_for_level(level));
+        self.write_identity().inspect_err(|_| self.identity.format = before)
     }
 
     /// Returns the UID of the node that owns this directory.
@@ -357,22 +362,22 @@ impl Directory {
     /// Returns the description of this start that is announced to the other members.
     pub fn start(&self) -> Start {
         Start {
-            count: self.facts.starts,
-            incarnation: self.begun,
-            recovered: self.recovered,
+            count: self.identity.starts,
+            incarnation: self.new_incarnation,
+            recovered: self.recovered_position,
             knows_loss: self.knows_loss,
         }
     }
 
     /// Returns whether the database has yet to be created.
     pub fn is_new(&self) -> bool {
-        !self.facts.born
+        !self.identity.born
     }
 
     /// Returns whether the identity file has a stop mark, which indicates a clean shutdown.
     /// [`DataDirectory::begin_boot`] removes the mark.
-    pub fn says_stopped_cleanly(&self) -> bool {
-        self.facts.stop_mark.is_some()
+    pub fn has_stop_mark(&self) -> bool {
+        self.identity.stop_mark.is_some()
     }
 
     /// Returns the path of the data directory.
@@ -382,10 +387,10 @@ impl Directory {
 
     /// Replaces the identity file atomically, so that a crash leaves either the old or the new
     /// version.
-    fn write_facts(&self) -> Result<(), DirectoryError> {
+    fn write_identity(&self) -> Result<(), DirectoryError> {
         let target = self.path.join(IDENTITY_FILE);
         let temporary = self.path.join("identity.toml.new");
-        let text = toml::to_string(&self.facts).expect("a flat struct is valid TOML");
+        let text = toml::to_string(&self.identity).expect("a flat struct is valid TOML");
         let write = || -> io::Result<()> {
             let mut file =
                 private_file().write(true).create(true).truncate(true).open(&temporary)?;
@@ -408,8 +413,8 @@ fn is_node_file(name: &str) -> bool {
 
 /// Formats a boot ID for the identity file. A new database has no boot ID, which is written as
 /// `none`.
-fn life_name(life: Option<u128>) -> String {
-    life.map_or_else(|| "none".into(), |life| format!("{life:032x}"))
+fn format_boot_id(boot_id: Option<u128>) -> String {
+    boot_id.map_or_else(|| "none".into(), |boot_id| format!("{boot_id:032x}"))
 }
 
 fn lock(path: &Path) -> Result<File, DirectoryError> {
@@ -427,30 +432,32 @@ fn lock(path: &Path) -> Result<File, DirectoryError> {
     }
 }
 
-fn read_facts(path: &Path) -> Result<Option<Facts>, DirectoryError> {
+fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DirectoryError> {
     let file = path.join(IDENTITY_FILE);
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(io_error(&file, "read")(error)),
     };
-    let facts: Facts = toml::from_str(&text)
-        .map_err(|error| DirectoryError::Damaged(file, error.message().to_owned()))?;
-    match facts.format {
-        1..=FORMAT => Ok(Some(Facts { format: facts.format.max(FORMAT_UNANNOUNCED), ..facts })),
+    let identity: IdentityFile = toml::from_str(&text)
+        .map_err(|error| DirectoryError::Corrupt(file, error.message().to_owned()))?;
+    match identity.format {
+        1..=FORMAT => {
+            Ok(Some(IdentityFile { format: identity.format.max(FORMAT_UNANNOUNCED), ..identity }))
+        }
         found => Err(DirectoryError::Format { path: path.to_owned(), found }),
     }
 }
 
-fn new_facts(path: &Path) -> Result<Facts, DirectoryError> {
+fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
     for entry in fs::read_dir(path).map_err(io_error(path, "list the data directory"))? {
         let name = entry.map_err(io_error(path, "list the data directory"))?.file_name();
         let name = name.to_string_lossy().into_owned();
         if ![LOCK_FILE, "identity.toml.new", LOST_AND_FOUND].contains(&&*name) {
-            return Err(DirectoryError::Foreign(path.to_owned(), name));
+            return Err(DirectoryError::NotDataDirectory(path.to_owned(), name));
         }
     }
-    Ok(Facts {
+    Ok(IdentityFile {
         format: FORMAT_UNANNOUNCED,
         uid: Uid(clock::random_u128()).to_string(),
         incarnation: Incarnation(clock::random_u128()).to_string(),
@@ -465,7 +472,7 @@ fn new_facts(path: &Path) -> Result<Facts, DirectoryError> {
 fn parse_hex(path: &Path, digits: &str) -> Result<u128, DirectoryError> {
     u128::from_str_radix(digits, 16).map_err(|_| {
         let why = format!("{digits:?} is not a 32-digit hexadecimal number");
-        DirectoryError::Damaged(path.join(IDENTITY_FILE), why)
+        DirectoryError::Corrupt(path.join(IDENTITY_FILE), why)
     })
 }
 
@@ -479,70 +486,74 @@ mod tests {
     use super::*;
 
     /// Simulates a start with a database that contains the stop mark `mark`.
-    fn start(path: &Path, mark: Option<u128>) -> Directory {
-        let mut directory = Directory::open(path).unwrap();
-        let lives = directory.facts.lives.clone();
-        let lives = lives.iter().map(|life| u128::from_str_radix(life, 16).ok());
-        let life = directory.begin_life(mark, &lives.collect::<Vec<_>>()).unwrap();
-        directory.life_begun(life).unwrap();
+    fn start(path: &Path, mark: Option<u128>) -> DataDirectory {
+        let mut directory = DataDirectory::open(path).unwrap();
+        let boot_ids = directory.identity.lives.clone();
+        let boot_ids = boot_ids.iter().map(|boot_id| u128::from_str_radix(boot_id, 16).ok());
+        let boot_id = directory.begin_boot(mark, &boot_ids.collect::<Vec<_>>()).unwrap();
+        directory.finish_boot(boot_id).unwrap();
         directory
     }
 
     #[test]
-    fn a_database_that_names_an_older_life_has_lost_data() {
+    fn older_boot_id_in_the_database_is_detected_as_data_loss() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Directory::open(dir.path()).unwrap();
-        let killed = open().begin_life(None, &[None, None]).unwrap();
+        let open = || DataDirectory::open(dir.path()).unwrap();
+        let killed = open().begin_boot(None, &[None, None]).unwrap();
         let mut first = open();
-        let life = first.begin_life(None, &[Some(killed), None]).unwrap();
+        let boot_id = first.begin_boot(None, &[Some(killed), None]).unwrap();
         assert!(!first.has_lost_data(), "a crash during the first boot is not data loss");
-        first.life_begun(life).unwrap();
+        first.finish_boot(boot_id).unwrap();
         drop(first);
-        let first = life;
+        let first = boot_id;
         // A crash while the second boot ID is being written to the shards is not data loss.
-        let second = open().begin_life(None, &[Some(first), Some(first)]).unwrap();
+        let second = open().begin_boot(None, &[Some(first), Some(first)]).unwrap();
         let mut third = open();
-        let life = third.begin_life(None, &[Some(second), Some(first)]).unwrap();
+        let boot_id = third.begin_boot(None, &[Some(second), Some(first)]).unwrap();
         assert!(!third.has_lost_data());
-        third.life_begun(life).unwrap();
+        third.finish_boot(boot_id).unwrap();
         drop(third);
         for older in [Some(second), None] {
             let mut directory = open();
-            let next = directory.begin_life(None, &[Some(life), older]).unwrap();
+            let next = directory.begin_boot(None, &[Some(boot_id), older]).unwrap();
             assert!(directory.has_lost_data(), "a shard has boot ID {older:?}");
-            directory.life_begun(next).unwrap();
+            directory.finish_boot(next).unwrap();
             drop(directory);
             assert!(open().has_lost_data(), "the flag must persist until it is cleared");
-            open().is_level().unwrap();
-            open().life_begun(life).unwrap();
+            open().clear_data_loss().unwrap();
+            open().finish_boot(boot_id).unwrap();
         }
     }
 
     #[test]
-    fn a_wiped_node_stays_who_it_is_and_begins_another_incarnation() {
+    fn wiped_node_keeps_its_uid_and_starts_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(dir.path(), None);
         let (uid, incarnation) = (first.uid(), first.incarnation());
         drop(first);
-        let mut wiped = Directory::open(dir.path()).unwrap();
-        wiped.wiped().unwrap();
+        let mut wiped = DataDirectory::open(dir.path()).unwrap();
+        wiped.mark_wiped().unwrap();
         assert!(wiped.is_new(), "the state must survive a crash at this point");
         let begun = wiped.incarnation();
-        wiped.begin_life(None, &[None]).unwrap();
+        wiped.begin_boot(None, &[None]).unwrap();
         assert_eq!((wiped.uid(), wiped.start().count), (uid, 2));
         assert!(wiped.incarnation() == begun && begun != incarnation && wiped.has_lost_data());
         assert_eq!(wiped.resume(), None);
     }
 
     #[test]
-    fn the_incarnation_goes_on_after_a_clean_stop_and_only_then() {
+    fn incarnation_is_resumed_only_after_a_clean_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = start(dir.path(), None);
         let (uid, incarnation) = (first.uid(), first.incarnation());
-        first.stopped_cleanly(7).unwrap();
+        first.record_clean_shutdown(7).unwrap();
         drop(first);
         let mut second = start(dir.path(), Some(7));
-        assert_ne!(second.incarnation(), incarnation, "peers have not confirmed the incarnation yet");
+        assert_ne!(
+            second.incarnation(),
+            incarnation,
+            "peers have not confirmed the incarnation yet"
+        );
         assert_eq!(second.resume(), Some(incarnation));
         assert_eq!((second.uid(), second.incarnation()), (uid, incarnation));
         drop(second); // simulates kill -9
@@ -554,14 +565,18 @@ mod tests {
     }
 
     #[test]
-    fn a_database_of_another_time_begins_another_life() {
+    fn mismatched_stop_mark_starts_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
         for (left, found) in [(7, Some(6)), (8, None)] {
             let mut before = start(dir.path(), None);
             let incarnation = before.incarnation();
-            before.stopped_cleanly(left).unwrap();
+            before.record_clean_shutdown(left).unwrap();
             drop(before);
-            assert_eq!(start(dir.path(), found).resume(), None, "incarnation {incarnation} was resumed");
+            assert_eq!(
+                start(dir.path(), found).resume(),
+                None,
+                "incarnation {incarnation} was resumed"
+            );
         }
         // The reverse case: the database has a stop mark, but the restored identity file does not.
         drop(start(dir.path(), None));
@@ -569,26 +584,30 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_peers_saw_later_begins_another_life_beyond_theirs() {
+    fn later_start_seen_by_peers_forces_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
         let mut before = start(dir.path(), None);
-        before.stopped_cleanly(7).unwrap();
+        before.record_clean_shutdown(7).unwrap();
         drop(before);
         let mut older = start(dir.path(), Some(7));
-        let told = older.start();
-        let begun = older.forgot(9).unwrap();
+        let announced = older.start();
+        let begun = older.handle_later_start(9).unwrap();
         assert_eq!((older.start().count, older.incarnation()), (10, begun));
-        assert_ne!(begun, told.incarnation);
+        assert_ne!(begun, announced.incarnation);
         assert_eq!(older.resume(), None);
-        older.stopped_cleanly(8).unwrap();
+        older.record_clean_shutdown(8).unwrap();
         drop(older);
-        assert_eq!(start(dir.path(), Some(8)).start().count, 11, "the start count must be persisted");
+        assert_eq!(
+            start(dir.path(), Some(8)).start().count,
+            11,
+            "the start count must be persisted"
+        );
     }
 
     /// The sample files are in `kvd/tests/formats` and must never change.
     #[test]
-    fn an_identity_of_every_format_is_read_and_written_as_the_newest() {
-        let facts = Facts {
+    fn older_identity_formats_are_read_and_upgraded() {
+        let identity = IdentityFile {
             format: FORMAT_UNANNOUNCED,
             uid: "82f5894678cbc30cc23f7bb21190e9be".into(),
             incarnation: "36ad8ed443a323ce5aed81514b54f986".into(),
@@ -598,18 +617,18 @@ mod tests {
             lives: Vec::new(),
             lost_data: false,
         };
-        let lives = vec!["07f2c1b4e95d4a60b1c88e3f5a9d2604".into()];
-        let newer = Facts { lives, lost_data: true, ..facts.clone() };
+        let boot_ids = vec!["07f2c1b4e95d4a60b1c88e3f5a9d2604".into()];
+        let newer = IdentityFile { lives: boot_ids, lost_data: true, ..identity.clone() };
         let v1 = include_str!("../../../tests/formats/identity-v1.toml");
         let v2 = include_str!("../../../tests/formats/identity-v2.toml");
         let v3 = include_str!("../../../tests/formats/identity-v3.toml");
         let v4 = include_str!("../../../tests/formats/identity-v4.toml");
-        for (sample, facts) in [(v1, &facts), (v2, &newer), (v3, &newer), (v4, &newer)] {
+        for (sample, identity) in [(v1, &identity), (v2, &newer), (v3, &newer), (v4, &newer)] {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join(IDENTITY_FILE);
             fs::write(&file, sample).unwrap();
-            assert_eq!(read_facts(dir.path()).unwrap().as_ref(), Some(facts));
-            Directory::open(dir.path()).unwrap().write_facts().unwrap();
+            assert_eq!(read_identity(dir.path()).unwrap().as_ref(), Some(identity));
+            DataDirectory::open(dir.path()).unwrap().write_identity().unwrap();
             let written = fs::read_to_string(&file).unwrap();
             let (_, rest) = sample.split_once('\n').unwrap();
             assert_eq!(written, format!("format = 4\n{rest}"));
@@ -621,13 +640,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(IDENTITY_FILE);
         fs::write(&file, include_str!("../../../tests/formats/identity-v4.toml")).unwrap();
-        let mut directory = Directory::open(dir.path()).unwrap();
+        let mut directory = DataDirectory::open(dir.path()).unwrap();
         assert_eq!(directory.protocol_level(), Level::UNANNOUNCED);
         directory.set_protocol_level(Level(3)).unwrap();
         drop(directory);
         let v5 = include_str!("../../../tests/formats/identity-v5.toml");
         assert_eq!(fs::read_to_string(&file).unwrap(), v5);
-        let mut directory = Directory::open(dir.path()).unwrap();
+        let mut directory = DataDirectory::open(dir.path()).unwrap();
         assert_eq!(directory.protocol_level(), Level(3));
         directory.set_protocol_level(Level(4)).unwrap();
         drop(directory);
@@ -637,40 +656,43 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_use_is_refused() {
+    fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let _held = start(dir.path(), None);
-        assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::Locked(_))));
+        assert!(matches!(DataDirectory::open(dir.path()), Err(DirectoryError::Locked(_))));
     }
 
     #[test]
-    fn a_foreign_directory_is_refused_and_left_alone() {
+    fn directory_with_unrelated_files_is_rejected_and_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
-        assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::Foreign(..))));
+        assert!(matches!(
+            DataDirectory::open(dir.path()),
+            Err(DirectoryError::NotDataDirectory(..))
+        ));
         assert_eq!(fs::read_to_string(dir.path().join("thesis.tex")).unwrap(), "years of work");
     }
 
     #[test]
-    fn the_root_of_a_new_volume_is_nobody_elses() {
+    fn directory_with_only_lost_and_found_is_accepted() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("lost+found")).unwrap();
         drop(start(dir.path(), None));
-        Directory::open(dir.path()).unwrap();
+        DataDirectory::open(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_damaged_or_newer_identity_is_refused() {
+    fn corrupt_or_newer_identity_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         drop(start(dir.path(), None));
         let file = dir.path().join(IDENTITY_FILE);
         let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 7");
         fs::write(&file, newer).unwrap();
         assert!(matches!(
-            Directory::open(dir.path()),
+            DataDirectory::open(dir.path()),
             Err(DirectoryError::Format { found: 7, .. })
         ));
         fs::write(&file, "nonsense").unwrap();
-        assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::Damaged(..))));
+        assert!(matches!(DataDirectory::open(dir.path()), Err(DirectoryError::Corrupt(..))));
     }
 }

@@ -41,7 +41,8 @@ pub mod sorted_map;
 pub mod wal;
 
 pub use engine::{
-    Activity, Answer, Compaction, Decided, Digests, Encoded, Facts, HintTotals, Left, Made,
-    OpenError, Prepared, Proven, Store, StoreOptions,
+    CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals, OpenError, PaxosResult,
+    PrepareResult, PreparedWrite, RecordState, Store, StoreMetrics, StoreOptions, StoreStats,
+    VerifiedPage,
 };
 pub use error::StoreError;

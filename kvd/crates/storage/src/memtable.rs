@@ -4,8 +4,8 @@
 //! record marks a removed key, which the database may still contain.
 
 use super::scan_chunk::{ScanChunk, ScanFilter};
-use super::sorted_map::Sorted;
-use super::wal::{Entry, Space};
+use super::sorted_map::SortedMap;
+use super::wal::{Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use std::collections::BTreeMap;
@@ -13,17 +13,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The approximate memory overhead of one entry, in addition to its key and value.
-const ENTRY_BYTES: usize = 160;
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 /// The latest state of recently written records, hints and node metadata entries.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Memtable {
     /// The records, by stored key.
-    pub records: Sorted,
+    pub records: SortedMap,
     /// The hints, by target UID and stored key.
-    pub hints: Sorted,
+    pub hints: SortedMap,
     /// The node metadata entries, by name. An empty value marks a removed entry.
-    pub facts: BTreeMap<String, Bytes>,
+    pub node_metadata: BTreeMap<String, Bytes>,
     bytes: usize,
 }
 
@@ -32,27 +32,27 @@ impl Memtable {
     pub fn insert(&mut self, entry: Entry) {
         match entry {
             Entry::Record { space, key, value } => {
-                self.bytes += ENTRY_BYTES + key.len() + value.len();
+                self.bytes += ENTRY_OVERHEAD_BYTES + key.len() + value.len();
                 let key_len = key.len();
                 let records = match space {
-                    Space::Records => &mut self.records,
-                    Space::Hints => &mut self.hints,
+                    Namespace::Records => &mut self.records,
+                    Namespace::Hints => &mut self.hints,
                 };
                 if let Some(older) = records.insert(key, value) {
-                    self.bytes -= ENTRY_BYTES + key_len + older.len();
+                    self.bytes -= ENTRY_OVERHEAD_BYTES + key_len + older.len();
                 }
             }
-            Entry::Fact { name, value } => {
-                self.facts.insert(name, value);
+            Entry::NodeMetadata { name, value } => {
+                self.node_metadata.insert(name, value);
             }
         }
     }
 
     /// Returns the map that holds the entries of a namespace.
-    pub fn of(&self, space: Space) -> &Sorted {
+    pub fn entries(&self, space: Namespace) -> &SortedMap {
         match space {
-            Space::Records => &self.records,
-            Space::Hints => &self.hints,
+            Namespace::Records => &self.records,
+            Namespace::Hints => &self.hints,
         }
     }
 
@@ -63,7 +63,7 @@ impl Memtable {
 
     /// Returns whether the memtable has no records, hints or node metadata entries.
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.hints.is_empty() && self.facts.is_empty()
+        self.records.is_empty() && self.hints.is_empty() && self.node_metadata.is_empty()
     }
 }
 
@@ -78,50 +78,55 @@ pub struct Memtables {
 
 impl Memtables {
     /// Returns the latest record for a key, checking the active memtable before the frozen one.
-    pub fn record(&self, space: Space, key: &[u8]) -> Option<&Bytes> {
-        let frozen = || self.frozen.as_ref()?.of(space).get(key);
-        self.active.of(space).get(key).or_else(frozen)
+    pub fn record(&self, space: Namespace, key: &[u8]) -> Option<&Bytes> {
+        let frozen = || self.frozen.as_ref()?.entries(space).get(key);
+        self.active.entries(space).get(key).or_else(frozen)
     }
 
     /// Returns the latest value of a node metadata entry.
-    pub fn fact(&self, name: &str) -> Option<&Bytes> {
-        let frozen = || self.frozen.as_ref()?.facts.get(name);
-        self.active.facts.get(name).or_else(frozen)
+    pub fn node_metadata(&self, name: &str) -> Option<&Bytes> {
+        let frozen = || self.frozen.as_ref()?.node_metadata.get(name);
+        self.active.node_metadata.get(name).or_else(frozen)
     }
 
     /// Scans both memtables for up to `limit` records in `range` that match the filter. The range
     /// must not end before it starts.
     pub fn scan_chunk(
         &self,
-        space: Space,
+        space: Namespace,
         range: (&[u8], Bound<&[u8]>),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         limit: usize,
     ) -> ScanChunk {
         let (start, end) = range;
-        let of = |memtable: &Memtable| {
-            let records = memtable.of(space).range(start, end);
-            ScanChunk::of(records, wanted, limit)
+        let scan = |memtable: &Memtable| {
+            let records = memtable.entries(space).range(start, end);
+            ScanChunk::from_records(records, filter, limit)
         };
         match &self.frozen {
-            Some(frozen) => of(&self.active).over(of(frozen), Order::Ascending),
-            None => of(&self.active),
+            Some(frozen) => scan(&self.active).merge_over(scan(frozen), Order::Ascending),
+            None => scan(&self.active),
         }
     }
 
     /// Scans both memtables for up to `limit` records in the given order, from `low` (inclusive) to
     /// `high` (exclusive). `high` must be greater than `low`.
-    pub fn walk(&self, (low, high): (&[u8], &[u8]), order: Order, limit: usize) -> ScanChunk {
-        let of = |memtable: &Memtable| {
+    pub fn scan_ordered(
+        &self,
+        (low, high): (&[u8], &[u8]),
+        order: Order,
+        limit: usize,
+    ) -> ScanChunk {
+        let scan = |memtable: &Memtable| {
             let records = memtable.records.range(low, Bound::Excluded(high));
             match order {
-                Order::Ascending => ScanChunk::of(records, ScanFilter::All, limit),
-                Order::Descending => ScanChunk::of(records.rev(), ScanFilter::All, limit),
+                Order::Ascending => ScanChunk::from_records(records, ScanFilter::All, limit),
+                Order::Descending => ScanChunk::from_records(records.rev(), ScanFilter::All, limit),
             }
         };
         match &self.frozen {
-            Some(frozen) => of(&self.active).over(of(frozen), order),
-            None => of(&self.active),
+            Some(frozen) => scan(&self.active).merge_over(scan(frozen), order),
+            None => scan(&self.active),
         }
     }
 }
@@ -132,7 +137,7 @@ mod tests {
 
     fn insert(memtable: &mut Memtable, key: &str, value: &str) {
         let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
-        memtable.insert(Entry::Record { space: Space::Records, key, value });
+        memtable.insert(Entry::Record { space: Namespace::Records, key, value });
     }
 
     #[test]
@@ -143,11 +148,11 @@ mod tests {
         insert(&mut active, "a", "new");
         insert(&mut active, "b", "2");
         let memtables = Memtables { active, frozen: Some(Arc::new(frozen)) };
-        assert_eq!(memtables.record(Space::Records, b"a").unwrap(), "new");
-        assert_eq!(memtables.record(Space::Records, b"c").unwrap(), "3");
+        assert_eq!(memtables.record(Namespace::Records, b"a").unwrap(), "new");
+        assert_eq!(memtables.record(Namespace::Records, b"c").unwrap(), "3");
         let values = |start: &[u8]| -> Vec<Bytes> {
             let range = (start, Bound::Unbounded);
-            let found = memtables.scan_chunk(Space::Records, range, ScanFilter::All, 9);
+            let found = memtables.scan_chunk(Namespace::Records, range, ScanFilter::All, 9);
             found.records.into_iter().map(|(_, value)| value).collect()
         };
         assert_eq!(values(b""), ["new", "2", "3"]);
@@ -159,6 +164,6 @@ mod tests {
         let mut memtable = Memtable::default();
         insert(&mut memtable, "key", "12345");
         insert(&mut memtable, "key", "1");
-        assert_eq!(memtable.bytes(), ENTRY_BYTES + 4);
+        assert_eq!(memtable.bytes(), ENTRY_OVERHEAD_BYTES + 4);
     }
 }

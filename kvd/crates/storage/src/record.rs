@@ -30,34 +30,34 @@ use bytes::{Buf, BufMut, Bytes};
 use kvd_core::id::{Incarnation, KeyspaceId};
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{Intent, Mine, Object, Outline, Rank};
+use kvd_core::version::object::{LocalActor, Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
 use proto_base::token::Token;
 
 const FORMAT: u8 = 1;
 const FORMAT_PARTIAL: u8 = 2;
-const FORMAT_PLACED: u8 = 3;
+const FORMAT_POINTER: u8 = 3;
 const FORMAT_AMENDED: u8 = 4;
-const HEAD_BYTES: usize = 1 + 4 + 1;
-const PLACE_BYTES: usize = 8 + 4 + 4;
-const MINE_BYTES: usize = 16 + 8;
-const HAS_MINE: u8 = 1;
+const HEADER_BYTES: usize = 1 + 4 + 1;
+const VALUE_POINTER_BYTES: usize = 8 + 4 + 4;
+const LOCAL_ACTOR_BYTES: usize = 16 + 8;
+const HAS_LOCAL_ACTOR: u8 = 1;
 const IS_PARTIAL: u8 = 2;
-const IS_PLACED: u8 = 4;
+const IS_POINTER: u8 = 4;
 const IS_AMENDED: u8 = 8;
 
 /// The minimum size of a record that stays in the value log. Smaller records are stored in the
 /// database, as are records whose pointer would be more than half their size.
-const PLACED_MIN: usize = 256;
+const VALUE_LOG_RECORD_BYTES_MIN: usize = 256;
 
 /// The minimum object size for an amended pointer. A smaller object is rewritten and sent in full
 /// when only its metadata changes. That costs little, and spares later reads the work of applying
 /// an amendment.
-const AMENDED_MIN: usize = 1024;
+const AMENDED_BYTES_MIN: usize = 1024;
 
 /// The placeholder stored for a record whose bytes have been lost entirely. It always fails
 /// verification.
-pub const NOTHING: &[u8] = &[0];
+pub const LOST_RECORD: &[u8] = &[0];
 
 /// The reason why a stored record is unusable. Such a record is treated as absent: a coordinator
 /// uses a new actor for the key, and a healthy replica's copy replaces the record.
@@ -84,11 +84,11 @@ pub enum BadRecord {
 
 /// Returns the database key under which the record of `key` is stored.
 pub fn stored_key(key: &Key) -> Vec<u8> {
-    stored_place(key.token(), key.keyspace(), key.bytes())
+    stored_key_from_parts(key.token(), key.keyspace(), key.bytes())
 }
 
 /// Builds a database key from a token, a keyspace ID and a client key.
-pub fn stored_place(token: Token, keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
+pub fn stored_key_from_parts(token: Token, keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(16 + 8 + key.len());
     out.put_slice(&token.to_bytes());
     out.put_u64(keyspace.0);
@@ -106,34 +106,34 @@ pub fn parse_key(mut stored: &[u8]) -> Option<(Token, KeyspaceId, &[u8])> {
 
 /// Encodes `object` as the record to store under `stored_key`.
 pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEAD_BYTES + MINE_BYTES + object.encoded_len());
+    let mut out = Vec::with_capacity(HEADER_BYTES + LOCAL_ACTOR_BYTES + object.encoded_len());
     let (format, partial) = match object.is_partial() {
         false => (FORMAT, 0),
         true => (FORMAT_PARTIAL, IS_PARTIAL),
     };
     out.put_u8(format);
     out.put_u32(0); // placeholder for the checksum
-    out.put_u8(partial | if object.mine().is_some() { HAS_MINE } else { 0 });
-    put_mine(&mut out, object.mine());
+    out.put_u8(partial | if object.local_actor().is_some() { HAS_LOCAL_ACTOR } else { 0 });
+    put_local_actor(&mut out, object.local_actor());
     object.encode_into(&mut out);
     seal(stored_key, out)
 }
 
-fn put_mine(out: &mut Vec<u8>, mine: Option<Mine>) {
-    if let Some(mine) = mine {
-        out.put_u128(mine.incarnation.0);
-        out.put_u64(mine.actor.0);
+fn put_local_actor(out: &mut Vec<u8>, local_actor: Option<LocalActor>) {
+    if let Some(local_actor) = local_actor {
+        out.put_u128(local_actor.incarnation.0);
+        out.put_u64(local_actor.actor.0);
     }
 }
 
 /// Reads the incarnation and actor written by [`put_local_actor`], if the flags indicate that they
 /// are present.
-fn get_mine(flags: u8, bytes: &mut Bytes) -> Result<Option<Mine>, BadRecord> {
+fn get_local_actor(flags: u8, bytes: &mut Bytes) -> Result<Option<LocalActor>, BadRecord> {
     match flags {
         0 => Ok(None),
-        HAS_MINE if bytes.len() >= MINE_BYTES => {
+        HAS_LOCAL_ACTOR if bytes.len() >= LOCAL_ACTOR_BYTES => {
             let incarnation = Incarnation(bytes.get_u128());
-            Ok(Some(Mine { incarnation, actor: Actor(bytes.get_u64()) }))
+            Ok(Some(LocalActor { incarnation, actor: Actor(bytes.get_u64()) }))
         }
         _ => Err(BadRecord::Format),
     }
@@ -148,15 +148,15 @@ fn seal(stored_key: &[u8], mut record: Vec<u8>) -> Vec<u8> {
 
 /// Verifies the checksum of `record` and decodes its object.
 pub fn decode(stored_key: &[u8], record: Bytes) -> Result<Object, BadRecord> {
-    let Opened { mine, is_partial, object } = open(stored_key, record)?;
-    Ok(Object::decode(object)?.with_mine(mine).with_partial(is_partial))
+    let VerifiedRecord { local_actor: mine, is_partial, object } = verify(stored_key, record)?;
+    Ok(Object::decode(object)?.with_local_actor(mine).with_partial(is_partial))
 }
 
 /// The contents of a record whose checksum has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Opened {
+pub struct VerifiedRecord {
     /// The incarnation and actor under which this node coordinates writes to the key.
-    pub mine: Option<Mine>,
+    pub local_actor: Option<LocalActor>,
     /// Whether the copy is partial.
     pub is_partial: bool,
     /// The encoded object. It shares the record's buffer and can be sent to peers unchanged.
@@ -164,14 +164,14 @@ pub struct Opened {
 }
 
 /// Verifies the checksum of `record` and parses its header, without decoding the object.
-pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
-    if record.len() < HEAD_BYTES {
+pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, BadRecord> {
+    if record.len() < HEADER_BYTES {
         return Err(BadRecord::Format);
     }
     let partial = match record.get_u8() {
         FORMAT => 0,
         FORMAT_PARTIAL => IS_PARTIAL,
-        FORMAT_PLACED | FORMAT_AMENDED => {
+        FORMAT_POINTER | FORMAT_AMENDED => {
             let expected = record.try_get_u32().map_err(|_| BadRecord::Format)?;
             return match checksum(stored_key, &record) {
                 found if found == expected => Err(BadRecord::Missing),
@@ -187,61 +187,62 @@ pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
     }
     // The checksum covers the flag but not the format byte. Requiring them to agree ensures that a
     // corrupt format byte cannot turn a partial copy into a complete one.
-    let mine = get_mine(record.get_u8() ^ partial, &mut record)?;
-    Ok(Opened { mine, is_partial: partial != 0, object: record })
+    let local_actor = get_local_actor(record.get_u8() ^ partial, &mut record)?;
+    Ok(VerifiedRecord { local_actor, is_partial: partial != 0, object: record })
 }
 
 /// Returns the encoded outline in a pointer record, or `None` if the copy is partial. `stored` must
 /// have a valid [`value_pointer`].
 pub fn outline(stored: &Bytes) -> Option<Bytes> {
-    let flags = stored[HEAD_BYTES - 1];
-    let mut rest = stored.slice(HEAD_BYTES + PLACE_BYTES..);
-    get_mine(flags & HAS_MINE, &mut rest).ok()?;
+    let flags = stored[HEADER_BYTES - 1];
+    let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
+    get_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
     Some(rest).filter(|_| flags & IS_PARTIAL == 0)
 }
 
 /// The location of a record in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Place {
+pub struct ValuePointer {
     /// The number of the log segment.
     pub segment: u64,
     /// The byte offset of the record within the segment.
     pub offset: u32,
     /// The length of the record in bytes.
-    pub length: u32,
+    pub full_length: u32,
 }
 
 /// The database entry for a record in the value log: its location and everything except its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Placed {
+pub struct PointerRecord {
     /// The location of the full record.
-    pub place: Place,
-    mine: Option<Mine>,
+    pub location: ValuePointer,
+    local_actor: Option<LocalActor>,
     is_partial: bool,
     outline: Outline,
 }
 
-impl Placed {
+impl PointerRecord {
     /// Returns an object that is sufficient for applying a client's write without reading the
     /// values, if possible. See [`Outline::before_write`].
-    pub fn before_write(&self, intent: &Intent) -> Option<Object> {
-        self.outline.before_write(intent).map(|copy| self.as_ours(copy))
+    pub fn before_write(&self, intent: &WriteIntent) -> Option<Object> {
+        self.outline.base_for_write(intent).map(|copy| self.with_local_state(copy))
     }
 
     /// Returns an object that is sufficient for merging `other` without reading the values, if
     /// possible. See [`Outline::before_merge`].
     pub fn before_merge(&self, other: &Object) -> Option<Object> {
-        self.outline.before_merge(other).map(|copy| self.as_ours(copy))
+        self.outline.base_for_merge(other).map(|copy| self.with_local_state(copy))
     }
 
     /// Returns the amended pointer that makes this record equal to `copy`, if their siblings are
     /// the same.
     pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
-        let outline = Outline::of(copy);
-        if self.is_partial || !is_worth_amending(copy) || !outline.has_siblings_of(&self.outline) {
+        let outline = Outline::from_object(copy);
+        if self.is_partial || !is_worth_amending(copy) || !outline.has_same_siblings(&self.outline)
+        {
             return None;
         }
-        Some(Self { outline, mine: copy.mine(), ..*self }.encode_amended(stored_key))
+        Some(Self { outline, local_actor: copy.local_actor(), ..*self }.encode_amended(stored_key))
     }
 
     /// Merges this record with another replica's outline, without reading a value. Returns `None`
@@ -250,8 +251,8 @@ impl Placed {
         if self.is_partial || other.metadata().is_empty() {
             return None;
         }
-        let (outline, mine) = self.outline.merge(self.mine, other)?;
-        Some(Self { outline, mine, ..*self })
+        let (outline, local_actor) = self.outline.merge(self.local_actor, other)?;
+        Some(Self { outline, local_actor, ..*self })
     }
 
     /// Encodes this pointer as an amendment of the record in the log.
@@ -261,31 +262,31 @@ impl Placed {
 
     fn encode(&self, stored_key: &[u8], format: u8) -> Bytes {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-        let mut out = Vec::with_capacity(PLACED_MIN / 2);
+        let mut out = Vec::with_capacity(VALUE_LOG_RECORD_BYTES_MIN / 2);
         out.put_u8(format);
         out.put_u32(0); // placeholder for the checksum
         out.put_u8(
-            IS_PLACED
+            IS_POINTER
                 | flag(format == FORMAT_AMENDED, IS_AMENDED)
                 | flag(self.is_partial, IS_PARTIAL)
-                | flag(self.mine.is_some(), HAS_MINE),
+                | flag(self.local_actor.is_some(), HAS_LOCAL_ACTOR),
         );
-        out.put_u64(self.place.segment);
-        out.put_u32(self.place.offset);
-        out.put_u32(self.place.length);
-        put_mine(&mut out, self.mine);
+        out.put_u64(self.location.segment);
+        out.put_u32(self.location.offset);
+        out.put_u32(self.location.full_length);
+        put_local_actor(&mut out, self.local_actor);
         self.outline.encode_into(&mut out);
         seal(stored_key, out).into()
     }
 
-    fn as_ours(&self, copy: Object) -> Object {
-        copy.with_mine(self.mine).with_partial(self.is_partial)
+    fn with_local_state(&self, copy: Object) -> Object {
+        copy.with_local_actor(self.local_actor).with_partial(self.is_partial)
     }
 }
 
 /// The properties of a record that the Merkle tree, the tombstone index and the expiry index need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Derived {
+pub struct RecordSummary {
     /// The digest that the record contributes to its Merkle leaf.
     pub digest: Digest,
     /// Whether the record has no value and is not a partial copy.
@@ -293,29 +294,35 @@ pub struct Derived {
     /// Whether at least one sibling is a tombstone.
     pub has_tombstone: bool,
     /// The expiry time of the last value to expire, if every value has an expiry.
-    pub ends_ms: Option<u64>,
+    pub expiry_ms: Option<u64>,
     /// The record's [`Outline::horizon_ms`], or `u64::MAX` for a partial or corrupt copy.
     pub horizon_ms: u64,
     /// Whether the record is corrupt. A corrupt record is summarized as an empty partial copy.
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
-impl Derived {
+impl RecordSummary {
     /// Returns whether the record is a tombstone or all of its values have expired.
-    pub fn is_over(&self, now_ms: u64) -> bool {
-        self.is_tombstone || self.ends_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
+    pub fn is_deleted_or_expired(&self, now_ms: u64) -> bool {
+        self.is_tombstone || self.expiry_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
     }
 }
 
 /// Returns the database entry for a record that was written to the log at the given segment and
 /// offset. The entry is the record itself if it is small, and otherwise a pointer record.
-pub fn stored(stored_key: &[u8], record: &Bytes, (segment, offset): (u64, u64)) -> Bytes {
-    let is_small = record.len() < PLACED_MIN;
+pub fn to_database_entry(
+    stored_key: &[u8],
+    record: &Bytes,
+    (segment, offset): (u64, u64),
+) -> Bytes {
+    let is_small = record.len() < VALUE_LOG_RECORD_BYTES_MIN;
     let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
     let Ok(object) = decode(stored_key, record.clone()) else { return record.clone() };
-    let place = Place { segment, offset, length: record.len() as u32 };
-    let (mine, is_partial, outline) = (object.mine(), object.is_partial(), Outline::of(&object));
-    let pointer = Placed { place, mine, is_partial, outline }.encode(stored_key, FORMAT_PLACED);
+    let location = ValuePointer { segment, offset, full_length: record.len() as u32 };
+    let (local_actor, is_partial, outline) =
+        (object.local_actor(), object.is_partial(), Outline::from_object(&object));
+    let pointer = PointerRecord { location, local_actor, is_partial, outline }
+        .encode(stored_key, FORMAT_POINTER);
     if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
 }
 
@@ -331,7 +338,7 @@ pub fn is_worth_amending(object: &Object) -> bool {
         && !metadata.has_counter()
         && !object.is_partial()
         && object.history().is_empty()
-        && object.encoded_len() >= AMENDED_MIN
+        && object.encoded_len() >= AMENDED_BYTES_MIN
 }
 
 /// Returns the encoded outline to offer to a replica that probably has the siblings of `object`, if
@@ -339,7 +346,7 @@ pub fn is_worth_amending(object: &Object) -> bool {
 pub fn outline_to_send(object: &Object) -> Option<Bytes> {
     is_worth_amending(object).then(|| {
         let mut out = Vec::new();
-        Outline::of(object).encode_into(&mut out);
+        Outline::from_object(object).encode_into(&mut out);
         out.into()
     })
 }
@@ -358,74 +365,83 @@ pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes
         return found;
     }
     let Ok(logged) = decode(stored_key, found.clone()) else { return found };
-    let current = placed(stored_key, &pointer)
-        .and_then(|placed| Some(placed.as_ours(placed.outline.with_values_of(&logged)?)));
+    let current = decode_pointer_record(stored_key, &pointer)
+        .and_then(|placed| Some(placed.with_local_state(placed.outline.with_values_of(&logged)?)));
     current.map_or(pointer, |current| encode(stored_key, &current).into())
 }
 
 /// Returns the log location in a pointer record. Returns `None` if `stored` is not a pointer record
 /// or is corrupt.
-pub fn place(stored_key: &[u8], stored: &[u8]) -> Option<Place> {
-    let (mut head, rest) = stored.split_at_checked(HEAD_BYTES)?;
+pub fn value_pointer(stored_key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
+    let (mut head, rest) = stored.split_at_checked(HEADER_BYTES)?;
     let (format, expected, flags) = (head.get_u8(), head.get_u32(), head.get_u8());
     // The checksum covers the flags but not the format byte, so check that they agree.
     let format_flags = match format {
-        FORMAT_PLACED => IS_PLACED,
-        FORMAT_AMENDED => IS_PLACED | IS_AMENDED,
+        FORMAT_POINTER => IS_POINTER,
+        FORMAT_AMENDED => IS_POINTER | IS_AMENDED,
         _ => return None,
     };
-    if flags & (IS_PLACED | IS_AMENDED) != format_flags
+    if flags & (IS_POINTER | IS_AMENDED) != format_flags
         || expected != checksum(stored_key, &stored[5..])
     {
         return None;
     }
     let mut rest = rest;
     let segment = rest.try_get_u64().ok()?;
-    Some(Place { segment, offset: rest.try_get_u32().ok()?, length: rest.try_get_u32().ok()? })
+    Some(ValuePointer {
+        segment,
+        offset: rest.try_get_u32().ok()?,
+        full_length: rest.try_get_u32().ok()?,
+    })
 }
 
 /// Decodes a pointer record. Returns `None` if `stored` is not a pointer record or is corrupt.
-pub fn placed(stored_key: &[u8], stored: &Bytes) -> Option<Placed> {
-    let place = place(stored_key, stored)?;
-    let flags = stored[HEAD_BYTES - 1];
-    let mut rest = stored.slice(HEAD_BYTES + PLACE_BYTES..);
-    let mine = get_mine(flags & HAS_MINE, &mut rest).ok()?;
+pub fn decode_pointer_record(stored_key: &[u8], stored: &Bytes) -> Option<PointerRecord> {
+    let location = value_pointer(stored_key, stored)?;
+    let flags = stored[HEADER_BYTES - 1];
+    let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
+    let local_actor = get_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
     let outline = Outline::decode(rest).ok()?;
-    Some(Placed { place, mine, is_partial: flags & IS_PARTIAL != 0, outline })
+    Some(PointerRecord { location, local_actor, is_partial: flags & IS_PARTIAL != 0, outline })
 }
 
 /// Returns the rank and dot of the single write in a record of a last-write-wins keyspace.
-pub fn newest(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
-    match placed(stored_key, stored) {
-        Some(placed) => placed.outline.newest(),
-        None => decode(stored_key, stored.clone()).ok()?.newest(),
+pub fn lww_version(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
+    match decode_pointer_record(stored_key, stored) {
+        Some(placed) => placed.outline.ranked_write(),
+        None => decode(stored_key, stored.clone()).ok()?.ranked_write(),
     }
 }
 
 /// Returns the length of the full record, given its database entry, which may be a pointer record.
-pub fn length(stored_key: &[u8], stored: &[u8]) -> usize {
-    place(stored_key, stored).map_or(stored.len(), |place| place.length as usize)
+pub fn full_length(stored_key: &[u8], stored: &[u8]) -> usize {
+    value_pointer(stored_key, stored).map_or(stored.len(), |location| location.full_length as usize)
 }
 
 /// Computes the summary of a record. A full record and its pointer record have the same summary.
-pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
-    if let Some(Placed { outline, is_partial, .. }) = placed(stored_key, stored) {
-        return derive_from(stored_key, &outline, is_partial);
+pub fn summarize(stored_key: &[u8], stored: &Bytes) -> RecordSummary {
+    if let Some(PointerRecord { outline, is_partial, .. }) =
+        decode_pointer_record(stored_key, stored)
+    {
+        return summarize_outline(stored_key, &outline, is_partial);
     }
     let object = decode(stored_key, stored.clone());
-    let is_damaged = object.is_err();
-    let object = object.unwrap_or_else(|_| Object::damaged());
-    Derived { is_damaged, ..derive_from(stored_key, &Outline::of(&object), object.is_partial()) }
+    let is_corrupt = object.is_err();
+    let object = object.unwrap_or_else(|_| Object::corrupt());
+    RecordSummary {
+        is_corrupt,
+        ..summarize_outline(stored_key, &Outline::from_object(&object), object.is_partial())
+    }
 }
 
-fn derive_from(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Derived {
-    Derived {
-        digest: Digest::of_outline(stored_key, outline, is_partial),
+fn summarize_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> RecordSummary {
+    RecordSummary {
+        digest: Digest::from_outline(stored_key, outline, is_partial),
         is_tombstone: !outline.has_value() && !is_partial,
         has_tombstone: outline.has_tombstone(),
-        ends_ms: outline.ends_ms().filter(|_| !is_partial),
+        expiry_ms: outline.expires_at_ms().filter(|_| !is_partial),
         horizon_ms: if is_partial { u64::MAX } else { outline.horizon_ms() },
-        is_damaged: false,
+        is_corrupt: false,
     }
 }
 
@@ -454,7 +470,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn key() -> Vec<u8> {
-        stored_key(&Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap())
+        stored_key(&Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap())
     }
 
     fn object() -> Object {
@@ -466,32 +482,32 @@ mod tests {
             request: RequestId(3),
             checksum: 1,
             rank: None,
-            ends_ms: None,
+            expires_at_ms: None,
         };
-        let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
-        Object::from_parts(clock, [(dot, record)]).with_mine(Some(mine))
+        let local_actor = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
+        Object::from_parts(clock, [(dot, record)]).with_local_actor(Some(local_actor))
     }
 
     #[test]
-    fn a_record_reads_back_with_its_actor() {
+    fn record_round_trips_with_its_actor() {
         let bytes = encode(&key(), &object());
         assert_eq!(decode(&key(), bytes.into()), Ok(object()));
-        let foreign = object().with_mine(None);
+        let foreign = object().with_local_actor(None);
         assert_eq!(decode(&key(), encode(&key(), &foreign).into()), Ok(foreign));
-        for partial in [object(), Object::damaged()].map(|copy| copy.with_partial(true)) {
+        for partial in [object(), Object::corrupt()].map(|copy| copy.with_partial(true)) {
             assert_eq!(decode(&key(), encode(&key(), &partial).into()), Ok(partial));
         }
     }
 
     #[test]
-    fn a_partial_copy_never_becomes_a_whole_one_by_damage_to_its_format() {
+    fn corrupt_format_byte_cannot_make_a_partial_copy_complete() {
         let mut bytes = encode(&key(), &object().with_partial(true));
         bytes[0] = FORMAT;
         assert_eq!(decode(&key(), bytes.into()), Err(BadRecord::Format));
     }
 
     #[test]
-    fn a_record_under_anothers_key_is_not_believed() {
+    fn record_under_the_wrong_key_fails_verification() {
         let mut elsewhere = key();
         elsewhere[0] ^= 1;
         let bytes = encode(&key(), &object());
@@ -499,34 +515,38 @@ mod tests {
     }
 
     #[test]
-    fn a_large_record_is_known_by_its_place_and_counts_for_the_same() {
+    fn large_record_is_stored_as_a_pointer_with_the_same_summary() {
         let small = Bytes::from(encode(&key(), &object()));
-        assert_eq!(stored(&key(), &small, (7, 4096)), small);
+        assert_eq!(to_database_entry(&key(), &small, (7, 4096)), small);
         let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
-        let value = Some(Value::Plain(vec![7; PLACED_MIN].into()));
+        let value = Some(Value::Plain(vec![7; VALUE_LOG_RECORD_BYTES_MIN].into()));
         let record =
-            Record { value, request: RequestId(3), checksum: 1, rank: None, ends_ms: None };
-        let mine = object().mine();
-        let large = Object::from_parts(object().clock().clone(), [(dot, record)]).with_mine(mine);
+            Record { value, request: RequestId(3), checksum: 1, rank: None, expires_at_ms: None };
+        let local_actor = object().local_actor();
+        let large = Object::from_parts(object().clock().clone(), [(dot, record)])
+            .with_local_actor(local_actor);
         let large = Bytes::from(encode(&key(), &large));
-        let placed = stored(&key(), &large, (7, 4096));
+        let placed = to_database_entry(&key(), &large, (7, 4096));
         let length = large.len() as u32;
-        assert_eq!(place(&key(), &placed), Some(Place { segment: 7, offset: 4096, length }));
-        assert_eq!(derive(&key(), &placed), derive(&key(), &large));
-        assert_eq!(open(&key(), placed.clone()), Err(BadRecord::Missing));
-        assert_eq!(super::placed(&key(), &placed).unwrap().mine, mine);
+        assert_eq!(
+            value_pointer(&key(), &placed),
+            Some(ValuePointer { segment: 7, offset: 4096, full_length: length })
+        );
+        assert_eq!(summarize(&key(), &placed), summarize(&key(), &large));
+        assert_eq!(verify(&key(), placed.clone()), Err(BadRecord::Missing));
+        assert_eq!(super::decode_pointer_record(&key(), &placed).unwrap().local_actor, local_actor);
         for bit in 0..placed.len() * 8 {
             let mut damaged = placed.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(place(&key(), &damaged), None, "bit {bit}");
-            assert!(open(&key(), damaged.clone().into()).is_err(), "bit {bit}");
-            assert!(derive(&key(), &damaged.into()).is_damaged, "bit {bit}");
+            assert_eq!(value_pointer(&key(), &damaged), None, "bit {bit}");
+            assert!(verify(&key(), damaged.clone().into()).is_err(), "bit {bit}");
+            assert!(summarize(&key(), &damaged.into()).is_corrupt, "bit {bit}");
         }
     }
 
     proptest! {
         #[test]
-        fn every_flipped_bit_is_noticed(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn every_flipped_bit_is_detected(at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let mut bytes = encode(&key(), &object());
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
@@ -534,7 +554,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_are_an_error_and_never_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn random_bytes_are_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(decode(&key(), bytes.into()).is_err());
         }
     }

@@ -10,7 +10,7 @@ use kvd_core::quorum::scan::Order;
 use std::collections::BTreeMap;
 
 /// The maximum number of records examined for one chunk, whether or not they match.
-pub const LOOKS_MAX: usize = 16 * 1024;
+pub const EXAMINED_RECORDS_MAX: usize = 16 * 1024;
 
 /// Selects the records that a scan returns.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,7 @@ pub enum ScanFilter<'a> {
 
 impl ScanFilter<'_> {
     /// Returns whether the record under this stored key matches the filter.
-    pub fn takes(self, stored_key: &[u8]) -> bool {
+    pub fn matches(self, stored_key: &[u8]) -> bool {
         match self {
             Self::All => true,
             Self::Prefix(keyspace, prefix) => record::parse_key(stored_key)
@@ -43,17 +43,17 @@ pub struct ScanChunk {
 
 impl ScanChunk {
     /// Collects up to `limit` records that match the filter from an ordered iterator.
-    pub fn of<'a>(
+    pub fn from_records<'a>(
         records: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         limit: usize,
     ) -> Self {
         let mut found = Self::default();
-        for (looks, (key, value)) in (1..).zip(records) {
-            if wanted.takes(key) {
+        for (examined, (key, value)) in (1..).zip(records) {
+            if filter.matches(key) {
                 found.records.push((key.clone(), value.clone()));
             }
-            if found.records.len() >= limit || looks >= LOOKS_MAX {
+            if found.records.len() >= limit || examined >= EXAMINED_RECORDS_MAX {
                 found.through = Some(key.clone());
                 break;
             }
@@ -63,7 +63,7 @@ impl ScanChunk {
 
     /// Truncates the chunk after the record with which its total size reaches `bytes_max`. `length`
     /// returns the size of each record.
-    pub fn cut(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
+    pub fn truncate_to_bytes(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
         let mut bytes = 0;
         let full = self.records.iter().position(|(key, value)| {
             bytes += length(key, value);
@@ -77,24 +77,24 @@ impl ScanChunk {
 
     /// Merges this chunk with an older chunk of the same range, preferring this chunk's records.
     /// Both chunks must be in the given order.
-    pub fn over(self, older: Self, order: Order) -> Self {
+    pub fn merge_over(self, older: Self, order: Order) -> Self {
         // Stop where the shorter chunk ends, because its source may have unseen records after that
         // key.
         let ends = self.through.into_iter().chain(older.through);
-        let through = ends.reduce(|one, other| order.nearer(one, other));
+        let through = ends.reduce(|one, other| order.earlier(one, other));
         let mut merged: BTreeMap<Bytes, Bytes> = older.records.into_iter().collect();
         merged.extend(self.records);
-        let is_sure = |key: &Bytes| through.as_ref().is_none_or(|end| order.reaches(end, key));
-        let sure = |(key, _): &(Bytes, Bytes)| is_sure(key);
+        let is_covered = |key: &Bytes| through.as_ref().is_none_or(|end| order.reaches(end, key));
+        let covered = |(key, _): &(Bytes, Bytes)| is_covered(key);
         let records = match order {
-            Order::Ascending => merged.into_iter().take_while(sure).collect(),
-            Order::Descending => merged.into_iter().rev().take_while(sure).collect(),
+            Order::Ascending => merged.into_iter().take_while(covered).collect(),
+            Order::Descending => merged.into_iter().rev().take_while(covered).collect(),
         };
         Self { records, through }
     }
 
     /// Returns the key at which the next chunk starts, or `None` if the scan is complete.
-    pub fn next(&self) -> Option<Vec<u8>> {
+    pub fn next_start(&self) -> Option<Vec<u8>> {
         self.through.as_ref().map(|last| [&last[..], &[0]].concat())
     }
 }
@@ -103,57 +103,62 @@ impl ScanChunk {
 mod tests {
     use super::*;
 
-    fn of(names: &str, limit: usize) -> ScanChunk {
+    fn chunk(names: &str, limit: usize) -> ScanChunk {
         let records: BTreeMap<Bytes, Bytes> = names
             .split_whitespace()
             .map(|name| name.split_at(1))
             .map(|(key, value)| (key.to_owned().into(), value.to_owned().into()))
             .collect();
-        ScanChunk::of(records.iter(), ScanFilter::All, limit)
+        ScanChunk::from_records(records.iter(), ScanFilter::All, limit)
     }
 
     #[test]
-    fn the_newer_one_hides_the_older_and_neither_says_more_than_it_knows() {
+    fn newer_chunk_shadows_older_and_the_merge_ends_with_the_shorter() {
         let up = Order::Ascending;
-        let over = of("a2 c", 9).over(of("a1 b1 c1 d1", 9), up);
-        assert_eq!(over, of("a2 b1 c d1", 9), "c was removed");
-        assert_eq!(over.next(), None);
+        let over = chunk("a2 c", 9).merge_over(chunk("a1 b1 c1 d1", 9), up);
+        assert_eq!(over, chunk("a2 b1 c d1", 9), "c was removed");
+        assert_eq!(over.next_start(), None);
         // The older chunk does not cover the keys after b.
-        let over = of("a2 d2", 9).over(of("a1 b1 c1 d1", 2), up);
-        assert_eq!((over.records, over.through), (of("a2 b1", 9).records, Some("b".into())));
+        let over = chunk("a2 d2", 9).merge_over(chunk("a1 b1 c1 d1", 2), up);
+        assert_eq!((over.records, over.through), (chunk("a2 b1", 9).records, Some("b".into())));
         // In descending order, the older chunk does not cover the keys before c.
         let down = |names: &str, through: &str| {
-            let mut records = of(names, 9).records;
+            let mut records = chunk(names, 9).records;
             records.reverse();
             let through = Some(Bytes::from(through.to_owned())).filter(|it| !it.is_empty());
             ScanChunk { records, through }
         };
-        let over = down("a2 d2", "").over(down("c1 d1", "c"), Order::Descending);
+        let over = down("a2 d2", "").merge_over(down("c1 d1", "c"), Order::Descending);
         assert_eq!(over, down("c1 d2", "c"));
     }
 
     #[test]
     fn a_chunk_is_cut_at_the_byte_limit_and_records_where_to_resume() {
-        let mut cut = of("a1 b22 c333 d4", 9);
-        cut.cut(3, |_, value| value.len());
-        assert_eq!((cut.records, cut.through), (of("a1 b22", 9).records, Some("b".into())));
-        let mut whole = of("a1 b22", 9);
-        whole.cut(3, |_, value| value.len());
-        assert_eq!(whole, of("a1 b22", 9));
+        let mut cut = chunk("a1 b22 c333 d4", 9);
+        cut.truncate_to_bytes(3, |_, value| value.len());
+        assert_eq!((cut.records, cut.through), (chunk("a1 b22", 9).records, Some("b".into())));
+        let mut whole = chunk("a1 b22", 9);
+        whole.truncate_to_bytes(3, |_, value| value.len());
+        assert_eq!(whole, chunk("a1 b22", 9));
     }
 
     #[test]
-    fn what_is_not_wanted_is_passed_over_and_counts_as_looked_at() {
+    fn filtered_records_count_toward_the_examined_limit() {
         let of = |keyspace, key: &[u8]| {
-            let stored =
-                record::stored_place(proto_base::token::Token(7), KeyspaceId(keyspace), key);
+            let stored = record::stored_key_from_parts(
+                proto_base::token::Token(7),
+                KeyspaceId(keyspace),
+                key,
+            );
             (Bytes::from(stored), Bytes::from_static(b"record"))
         };
         let ours = [of(3, b"user/1"), of(3, b"user/2")];
-        let others = (0..LOOKS_MAX as u32 - 2).map(|number| of(2, &number.to_be_bytes()));
+        let others =
+            (0..EXAMINED_RECORDS_MAX as u32 - 2).map(|number| of(2, &number.to_be_bytes()));
         let records: BTreeMap<Bytes, Bytes> =
             others.chain(ours.clone()).chain([of(3, b"order/1"), of(4, b"user/3")]).collect();
-        let found = ScanChunk::of(records.iter(), ScanFilter::Prefix(KeyspaceId(3), b"user/"), 9);
+        let found =
+            ScanChunk::from_records(records.iter(), ScanFilter::Prefix(KeyspaceId(3), b"user/"), 9);
         assert_eq!(found.records, ours[..1]);
         assert_eq!(found.through.as_ref(), Some(&ours[0].0));
     }

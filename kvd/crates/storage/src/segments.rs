@@ -5,7 +5,7 @@
 
 use super::disk::{Disk, DiskFile};
 use super::locks::{lock, read, write};
-use super::record::Place;
+use super::record::ValuePointer;
 use super::wal::segment_name;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -18,13 +18,13 @@ const OPEN_MAX: usize = 256;
 
 /// The maximum number of concurrent disk reads per scan. It is limited because a get may have to
 /// queue behind them.
-const READS_AT_ONCE: usize = 64;
+const CONCURRENT_READS_MAX: usize = 64;
 
 /// A segment's unused tail is truncated if it exceeds the segment's length divided by this value.
-const TAIL_PART: u64 = 8;
+const TAIL_DIVISOR: u64 = 8;
 
 /// The interval between checks for remaining readers of segments that are being removed.
-const RETIRE_LOOK: Duration = Duration::from_millis(1);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The set of existing log segments, with a cache of open files.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Extent {
 
 #[derive(Debug, Default)]
 struct Files {
-    there: BTreeMap<u64, Extent>,
+    extents: BTreeMap<u64, Extent>,
     open: BTreeMap<u64, OpenFile>,
     uses: u64,
 }
@@ -69,7 +69,7 @@ impl Files {
 }
 
 /// A guard that prevents the removal of any segment for which its holder obtains a pointer.
-pub struct Reading(#[allow(dead_code, reason = "only the reference count is used")] Arc<()>);
+pub struct ReadGuard(#[allow(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 impl Segments {
     /// Creates an empty set of segments.
@@ -80,30 +80,30 @@ impl Segments {
     /// Registers a segment. Its file must already have its final name.
     pub fn add(&self, number: u64) -> io::Result<()> {
         let length = self.disk.len(&segment_name(number))?;
-        lock(&self.files).there.insert(number, Extent { length, written: length });
+        lock(&self.files).extents.insert(number, Extent { length, written: length });
         Ok(())
     }
 
     /// Records that a segment has been written up to the offset `written`, and registers it if it
     /// is new.
-    pub fn wrote(&self, number: u64, written: u64) -> io::Result<()> {
-        if let Some(extent) = lock(&self.files).there.get_mut(&number) {
+    pub fn set_written(&self, number: u64, written: u64) -> io::Result<()> {
+        if let Some(extent) = lock(&self.files).extents.get_mut(&number) {
             extent.written = written;
             return Ok(());
         }
         let length = self.disk.len(&segment_name(number))?;
-        lock(&self.files).there.insert(number, Extent { length, written });
+        lock(&self.files).extents.insert(number, Extent { length, written });
         Ok(())
     }
 
     /// Truncates the unused tail of a closed segment if the tail is large. The segment must have
     /// been flushed, because replay would treat a short segment as corrupt.
-    pub fn cut(&self, number: u64) -> io::Result<()> {
-        let extent = lock(&self.files).there.get(&number).copied();
-        let is_much = |it: &Extent| (it.length - it.written) * TAIL_PART > it.length;
-        let Some(Extent { written, .. }) = extent.filter(is_much) else { return Ok(()) };
+    pub fn truncate_tail(&self, number: u64) -> io::Result<()> {
+        let extent = lock(&self.files).extents.get(&number).copied();
+        let has_large_tail = |it: &Extent| (it.length - it.written) * TAIL_DIVISOR > it.length;
+        let Some(Extent { written, .. }) = extent.filter(has_large_tail) else { return Ok(()) };
         self.disk.open(&segment_name(number))?.set_len(written)?;
-        lock(&self.files).there.insert(number, Extent { length: written, written });
+        lock(&self.files).extents.insert(number, Extent { length: written, written });
         Ok(())
     }
 
@@ -113,26 +113,26 @@ impl Segments {
     }
 
     /// Returns whether a segment is registered.
-    pub fn has(&self, number: u64) -> bool {
-        lock(&self.files).there.contains_key(&number)
+    pub fn contains(&self, number: u64) -> bool {
+        lock(&self.files).extents.contains_key(&number)
     }
 
     /// Returns the total length of all segment files, in bytes.
     pub fn bytes(&self) -> u64 {
-        lock(&self.files).there.values().map(|extent| extent.length).sum()
+        lock(&self.files).extents.values().map(|extent| extent.length).sum()
     }
 
     /// Returns a guard that must be held from before a pointer is looked up until its record has
     /// been read.
-    pub fn reading(&self) -> Reading {
-        Reading(Arc::clone(&read(&self.readers)))
+    pub fn read_guard(&self) -> ReadGuard {
+        ReadGuard(Arc::clone(&read(&self.readers)))
     }
 
     /// Reads the bytes at a location. Returns `None` if the segment is missing or too short.
-    pub fn read(&self, place: Place) -> io::Result<Option<Bytes>> {
-        let Some(file) = self.file(place.segment)? else { return Ok(None) };
-        let mut bytes = vec![0; place.length as usize];
-        match file.read_at(place.offset.into(), &mut bytes) {
+    pub fn read(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
+        let Some(file) = self.file(pointer.segment)? else { return Ok(None) };
+        let mut bytes = vec![0; pointer.full_length as usize];
+        match file.read_at(pointer.offset.into(), &mut bytes) {
             Ok(()) => Ok(Some(bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(error),
@@ -141,21 +141,21 @@ impl Segments {
 
     /// Reads the bytes at several locations, prefetching them concurrently. Records with adjacent
     /// keys are far apart in the log, so sequential reads would each cost a disk round trip.
-    pub fn read_all(&self, places: &[Place]) -> io::Result<Vec<Option<Bytes>>> {
-        let mut found = Vec::with_capacity(places.len());
-        for places in places.chunks(READS_AT_ONCE) {
-            let cached = places.iter().map(|place| self.read_or_prefetch(*place));
-            for (place, cached) in places.iter().zip(cached.collect::<io::Result<Vec<_>>>()?) {
-                found.push(if cached.is_some() { cached } else { self.read(*place)? });
+    pub fn read_all(&self, pointers: &[ValuePointer]) -> io::Result<Vec<Option<Bytes>>> {
+        let mut found = Vec::with_capacity(pointers.len());
+        for pointers in pointers.chunks(CONCURRENT_READS_MAX) {
+            let cached = pointers.iter().map(|pointer| self.read_or_prefetch(*pointer));
+            for (pointer, cached) in pointers.iter().zip(cached.collect::<io::Result<Vec<_>>>()?) {
+                found.push(if cached.is_some() { cached } else { self.read(*pointer)? });
             }
         }
         Ok(found)
     }
 
-    fn read_or_prefetch(&self, place: Place) -> io::Result<Option<Bytes>> {
-        let Some(file) = self.file(place.segment)? else { return Ok(None) };
-        let mut bytes = vec![0; place.length as usize];
-        Ok(file.read_or_prefetch(place.offset.into(), &mut bytes).then(|| bytes.into()))
+    fn read_or_prefetch(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
+        let Some(file) = self.file(pointer.segment)? else { return Ok(None) };
+        let mut bytes = vec![0; pointer.full_length as usize];
+        Ok(file.read_or_prefetch(pointer.offset.into(), &mut bytes).then(|| bytes.into()))
     }
 
     /// Returns the open file of a segment, or `None` if the segment does not exist. The caller must
@@ -166,7 +166,7 @@ impl Segments {
             if let Some(file) = files.find(number) {
                 return Ok(Some(file));
             }
-            if !files.there.contains_key(&number) {
+            if !files.extents.contains_key(&number) {
                 return Ok(None);
             }
         }
@@ -184,25 +184,25 @@ impl Segments {
     }
 
     /// Returns the number of bytes written to each segment up to and including number `through`.
-    pub fn written(&self, through: u64) -> BTreeMap<u64, u64> {
+    pub fn written_bytes(&self, through: u64) -> BTreeMap<u64, u64> {
         let files = lock(&self.files);
-        files.there.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
+        files.extents.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
     }
 
     /// Unregisters segments to which no durable pointer refers, after waiting for all readers that
     /// may still use them. The caller may then recycle their files.
-    pub fn give_up(&self, numbers: &[u64]) {
+    pub fn remove(&self, numbers: &[u64]) {
         if numbers.is_empty() {
             return;
         }
         let mut before = std::mem::take(&mut *write(&self.readers));
         while let Err(held) = Arc::try_unwrap(before) {
             before = held;
-            std::thread::sleep(RETIRE_LOOK);
+            std::thread::sleep(READER_POLL_INTERVAL);
         }
         let mut files = lock(&self.files);
         for number in numbers {
-            files.there.remove(number);
+            files.extents.remove(number);
             files.open.remove(number);
         }
     }

@@ -20,16 +20,16 @@ mod tables;
 mod tests;
 mod view;
 
-pub use copy::Copy;
+pub use copy::ShardCopy;
 use file::{Shard, open_shard};
-pub use runs::{MERGED_AT_ONCE, Merged, Merging};
+pub use runs::{MERGE_STEP_RECORDS, MergeProgress, MergedRecords};
 
 use super::disk::Disk;
 use super::locks::read;
 use super::memtable::Memtable;
-use super::record::{self, Place};
+use super::record::{self, ValuePointer};
 use super::scan_chunk::{ScanChunk, ScanFilter};
-use super::wal::Space;
+use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::{LEAVES, Span};
@@ -57,7 +57,7 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const META_UID: &str = "uid";
 const META_SHARD: &str = "shard";
 const META_STOP_MARK: &str = "stop_mark";
-const META_LIFE: &str = "life";
+const META_BOOT_ID: &str = "life";
 const META_APPLIED: &str = "log_applied";
 const META_KEYS: &str = "keys";
 
@@ -66,7 +66,7 @@ pub type DatabaseError = redb::Error;
 
 /// Returns the operating system error behind a database error, if there is one. Such an error, for
 /// example a full disk, does not imply that the file is corrupt.
-pub fn refusal(error: &DatabaseError) -> Option<&io::Error> {
+pub fn as_os_error(error: &DatabaseError) -> Option<&io::Error> {
     match error {
         DatabaseError::Io(error) if error.raw_os_error().is_some() => Some(error),
         _ => None,
@@ -87,16 +87,16 @@ type OpenTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// The destination of a memtable's records in one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Brought {
+pub enum FlushTarget {
     /// The records were written to the table, or there were no records.
-    IntoTable,
+    Table,
     /// The records were written as a new sorted run.
-    AsRun,
+    Run,
 }
 
 /// The identity and recovery metadata stored in the shard files.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Signs {
+pub struct ShardHeaders {
     /// The node UID in each shard, or `None` for a new shard.
     pub uids: Vec<Option<[u8; 16]>>,
     /// The stop mark of the last clean shutdown, if all shards contain the same one.
@@ -104,7 +104,7 @@ pub struct Signs {
     /// The last log segment that each shard has fully applied.
     pub applied: Vec<u64>,
     /// The boot ID in each shard.
-    pub lives: Vec<Option<u128>>,
+    pub boot_ids: Vec<Option<u128>>,
 }
 
 /// An error that prevents a shard file from being opened.
@@ -115,9 +115,9 @@ pub enum ShardError {
     /// redb cannot open the file.
     Unusable(String, String),
     /// The operating system returned an I/O error.
-    Refused(String),
+    Io(String),
     /// The file belongs to a different token range.
-    Misplaced(String),
+    WrongTokenRange(String),
 }
 
 impl Shards {
@@ -130,8 +130,8 @@ impl Shards {
     ) -> Result<Self, ShardError> {
         let first_error = Arc::new(OnceLock::new());
         let cache_bytes = cache_bytes / SHARDS;
-        let refused = |error: io::Error| ShardError::Refused(error.to_string());
-        copy::remove_leftovers(disk).map_err(refused)?;
+        let io_error = |error: io::Error| ShardError::Io(error.to_string());
+        copy::remove_leftovers(disk).map_err(io_error)?;
         let open = |index| {
             let name = shard_name(index);
             let shard =
@@ -140,7 +140,7 @@ impl Shards {
         };
         let databases = (0..SHARDS).map(open).collect::<Result<_, _>>()?;
         if is_new {
-            disk.sync_names().map_err(refused)?;
+            disk.sync_directory().map_err(io_error)?;
         }
         Ok(Self { databases, cache_bytes, first_error })
     }
@@ -161,45 +161,45 @@ impl Shards {
     }
 
     /// Reads the identity and recovery metadata of all shards.
-    pub fn signs(&self) -> Result<Signs, DatabaseError> {
-        guarded(|| {
+    pub fn read_headers(&self) -> Result<ShardHeaders, DatabaseError> {
+        catch_redb_panic(|| {
             let (mut uids, mut marks, mut applied) = (Vec::new(), Vec::new(), Vec::new());
-            let mut lives = Vec::new();
+            let mut boot_ids = Vec::new();
             for database in self.all() {
                 let meta = database.begin_read()?.open_table(META)?;
-                uids.push(array(&meta, META_UID)?);
-                marks.push(array(&meta, META_STOP_MARK)?.map(u128::from_be_bytes));
-                applied.push(array(&meta, META_APPLIED)?.map_or(0, u64::from_be_bytes));
-                lives.push(array(&meta, META_LIFE)?.map(u128::from_be_bytes));
+                uids.push(read_fixed_bytes(&meta, META_UID)?);
+                marks.push(read_fixed_bytes(&meta, META_STOP_MARK)?.map(u128::from_be_bytes));
+                applied.push(read_fixed_bytes(&meta, META_APPLIED)?.map_or(0, u64::from_be_bytes));
+                boot_ids.push(read_fixed_bytes(&meta, META_BOOT_ID)?.map(u128::from_be_bytes));
             }
             let stop_mark = marks[0].filter(|mark| marks.iter().all(|other| *other == Some(*mark)));
-            Ok(Signs { uids, stop_mark, applied, lives })
+            Ok(ShardHeaders { uids, stop_mark, applied, boot_ids })
         })
     }
 
     /// Writes the node UID and the new boot ID to every shard, and removes the previous stop mark.
-    pub fn begin_life(&self, uid: [u8; 16], life: u128) -> Result<(), DatabaseError> {
-        self.sign(|meta| {
+    pub fn write_boot_id(&self, uid: [u8; 16], boot_id: u128) -> Result<(), DatabaseError> {
+        self.update_meta(|meta| {
             meta.insert(META_UID, &uid[..])?;
-            meta.insert(META_LIFE, &life.to_be_bytes()[..])?;
+            meta.insert(META_BOOT_ID, &boot_id.to_be_bytes()[..])?;
             meta.remove(META_STOP_MARK)?;
             Ok(())
         })
     }
 
     /// Writes the stop mark of a clean shutdown to every shard.
-    pub fn end_life(&self, stop_mark: u128) -> Result<(), DatabaseError> {
-        self.sign(|meta| {
+    pub fn write_stop_mark(&self, stop_mark: u128) -> Result<(), DatabaseError> {
+        self.update_meta(|meta| {
             meta.insert(META_STOP_MARK, &stop_mark.to_be_bytes()[..])?;
             Ok(())
         })
     }
 
-    fn sign(
+    fn update_meta(
         &self,
         write: impl Fn(&mut Table<'_, &str, &[u8]>) -> Result<(), DatabaseError>,
     ) -> Result<(), DatabaseError> {
-        guarded(|| {
+        catch_redb_panic(|| {
             for database in self.all() {
                 let mut transaction = database.begin_write()?;
                 transaction.set_quick_repair(true);
@@ -211,69 +211,72 @@ impl Shards {
     }
 
     /// Returns the record or pointer record stored under a key in a namespace.
-    pub fn record(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        guarded(|| {
-            let shard = self.shard(shard_of(space, key));
+    pub fn record(&self, space: Namespace, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+        catch_redb_panic(|| {
+            let shard = self.shard(shard_index(space, key));
             shard.view(space)?.record(key)
         })
     }
 
     /// Returns the record or pointer record stored under each of these keys.
-    pub fn records_at<'a>(
+    pub fn get_many<'a>(
         &self,
-        space: Space,
+        space: Namespace,
         keys: impl Iterator<Item = &'a [u8]>,
     ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
-        guarded(|| {
+        catch_redb_panic(|| {
             let shards: Vec<_> = self.all().collect();
             let views = shards.iter().map(|shard| shard.view(space));
             let views = views.collect::<Result<Vec<_>, DatabaseError>>()?;
-            keys.map(|key| views[shard_of(space, key)].record(key)).collect()
+            keys.map(|key| views[shard_index(space, key)].record(key)).collect()
         })
     }
 
     /// Returns the keys and locations of one shard's records that are stored in the given log
     /// segments. `range` holds the key to start after and the approximate result limit. This scans
     /// every record.
-    pub fn lying_in(
+    pub fn records_in_segments(
         &self,
-        (space, index): (Space, usize),
+        (space, index): (Namespace, usize),
         segments: &BTreeSet<u64>,
         range: (&[u8], usize),
-    ) -> Result<Vec<(Bytes, Place)>, DatabaseError> {
-        guarded(|| {
+    ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
+        catch_redb_panic(|| {
             let shard = self.shard(index);
-            shard.view(space)?.lying_in(segments, range)
+            shard.view(space)?.records_in_segments(segments, range)
         })
     }
 
     /// Returns the value of a node metadata entry.
-    pub fn fact(&self, name: &str) -> Result<Option<Bytes>, DatabaseError> {
-        guarded(|| {
+    pub fn node_metadata(&self, name: &str) -> Result<Option<Bytes>, DatabaseError> {
+        catch_redb_panic(|| {
             let shard = self.shard(0);
             let meta = shard.begin_read()?.open_table(META)?;
             Ok(meta
-                .get(fact_key(name).as_str())?
+                .get(node_metadata_key(name).as_str())?
                 .map(|guard| Bytes::copy_from_slice(guard.value())))
         })
     }
 
     /// Returns the node metadata entries whose names begin with `prefix`.
-    pub fn facts_from(&self, prefix: &str) -> Result<Vec<(String, Bytes)>, DatabaseError> {
-        guarded(|| {
+    pub fn node_metadata_with_prefix(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, Bytes)>, DatabaseError> {
+        catch_redb_panic(|| {
             let shard = self.shard(0);
             let meta = shard.begin_read()?.open_table(META)?;
-            let mut facts = Vec::new();
-            for entry in meta.range(fact_key(prefix).as_str()..)? {
+            let mut entries = Vec::new();
+            for entry in meta.range(node_metadata_key(prefix).as_str()..)? {
                 let (name, value) = entry?;
-                match name.value().strip_prefix(&fact_key("")) {
+                match name.value().strip_prefix(&node_metadata_key("")) {
                     Some(name) if name.starts_with(prefix) => {
-                        facts.push((name.to_owned(), Bytes::copy_from_slice(value.value())));
+                        entries.push((name.to_owned(), Bytes::copy_from_slice(value.value())));
                     }
                     _ => break,
                 }
             }
-            Ok(facts)
+            Ok(entries)
         })
     }
 
@@ -282,27 +285,30 @@ impl Shards {
     /// in key order.
     pub fn scan_chunk(
         &self,
-        space: Space,
+        space: Namespace,
         range: (&[u8], Bound<&[u8]>),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         (limit, bytes_max): (usize, usize),
     ) -> Result<ScanChunk, DatabaseError> {
         let (start, end) = range;
         // The hints for one target node are spread over all shards.
         let (last_shard, last_leaf) = match (space, end) {
-            (Space::Records, Bound::Included(end) | Bound::Excluded(end)) => {
-                (shard_of(space, end), leaf_of(end))
+            (Namespace::Records, Bound::Included(end) | Bound::Excluded(end)) => {
+                (shard_index(space, end), leaf_index(end))
             }
             _ => (SHARDS - 1, LEAVES - 1),
         };
-        guarded(|| {
+        catch_redb_panic(|| {
             let (mut found, mut bytes) = (ScanChunk::default(), 0);
-            for index in shard_of(space, start)..=last_shard {
+            for index in shard_index(space, start)..=last_shard {
                 let shard = self.shard(index);
                 let left = (limit - found.records.len(), bytes_max - bytes);
-                let more = shard.view(space)?.scan_chunk(range, wanted, left, last_leaf)?;
-                bytes +=
-                    more.records.iter().map(|(key, it)| record::length(key, it)).sum::<usize>();
+                let more = shard.view(space)?.scan_chunk(range, filter, left, last_leaf)?;
+                bytes += more
+                    .records
+                    .iter()
+                    .map(|(key, it)| record::full_length(key, it))
+                    .sum::<usize>();
                 found.records.extend(more.records);
                 found.through = more.through;
                 if found.through.is_some() {
@@ -322,37 +328,39 @@ impl Shards {
     /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
     /// records or about `bytes_max` bytes. `high` must be greater than `low` and have the same
     /// token.
-    pub fn walk(
+    pub fn scan_ordered(
         &self,
         (low, high): (&[u8], &[u8]),
         order: Order,
         (limit, bytes_max): (usize, usize),
     ) -> Result<ScanChunk, DatabaseError> {
-        let shard = self.shard(shard_of(Space::Records, low));
-        guarded(|| shard.view(Space::Records)?.walk((low, high), order, (limit, bytes_max)))
+        let shard = self.shard(shard_index(Namespace::Records, low));
+        catch_redb_panic(|| {
+            shard.view(Namespace::Records)?.scan_ordered((low, high), order, (limit, bytes_max))
+        })
     }
 
     /// Returns the bytes of live records and hints in each log segment, as of the last checkpoint.
-    pub fn lying(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
-        guarded(|| {
-            let mut lying = BTreeMap::new();
+    pub fn live_bytes_by_segment(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
+        catch_redb_panic(|| {
+            let mut live_bytes = BTreeMap::new();
             for shard in self.all() {
                 for entry in shard.begin_read()?.open_table(tables::SEGMENTS)?.iter()? {
                     let (segment, bytes) = entry?;
-                    *lying.entry(segment.value()).or_default() += bytes.value();
+                    *live_bytes.entry(segment.value()).or_default() += bytes.value();
                 }
             }
-            Ok(lying)
+            Ok(live_bytes)
         })
     }
 
     /// Returns the record count of each shard, as of the last checkpoint.
-    pub fn records(&self) -> Result<[u64; SHARDS], DatabaseError> {
-        guarded(|| {
+    pub fn record_counts(&self) -> Result<[u64; SHARDS], DatabaseError> {
+        catch_redb_panic(|| {
             let mut records = [0; SHARDS];
             for (records, shard) in records.iter_mut().zip(self.all()) {
                 let transaction = shard.begin_read()?;
-                let counted = array(&transaction.open_table(META)?, META_KEYS)?;
+                let counted = read_fixed_bytes(&transaction.open_table(META)?, META_KEYS)?;
                 // Without a stored count the shard has no runs, so the table length is exact.
                 *records = match counted {
                     Some(counted) => u64::from_be_bytes(counted),
@@ -364,15 +372,15 @@ impl Shards {
     }
 
     /// Returns the record count of each shard after `memtable` is applied, given the counts before.
-    pub fn records_with(
+    pub fn record_counts_after(
         &self,
         memtable: &Memtable,
         mut records: [u64; SHARDS],
     ) -> Result<[u64; SHARDS], DatabaseError> {
-        guarded(|| {
+        catch_redb_panic(|| {
             for (index, shard) in self.all().enumerate() {
-                let view = shard.view(Space::Records)?;
-                for (key, value) in part(memtable, Space::Records, index) {
+                let view = shard.view(Namespace::Records)?;
+                for (key, value) in shard_entries(memtable, Namespace::Records, index) {
                     match (view.record(key)?.is_some(), value.is_empty()) {
                         (false, false) => records[index] += 1,
                         (true, true) => records[index] -= 1,
@@ -386,28 +394,28 @@ impl Shards {
 
     /// Merges all sorted runs into the tables.
     pub fn merge_all(&self) -> Result<(), DatabaseError> {
-        for mut merging in self.mergings() {
-            while !self.merge(&mut merging)?.1 {}
+        for mut merge in self.pending_merges() {
+            while !self.merge(&mut merge)?.1 {}
         }
         Ok(())
     }
 
     /// Returns the merges that would move all current runs into the tables.
-    pub fn mergings(&self) -> Vec<Merging> {
-        self.all().enumerate().filter_map(|(index, shard)| shard.merging(index)).collect()
+    pub fn pending_merges(&self) -> Vec<MergeProgress> {
+        self.all().enumerate().filter_map(|(index, shard)| shard.begin_merge(index)).collect()
     }
 
     /// Returns the next merge to run, if any shard's runs are large relative to its table, too
     /// numerous or too old.
-    pub fn next_merging(&self) -> Result<Option<Merging>, DatabaseError> {
-        guarded(|| {
+    pub fn next_merge(&self) -> Result<Option<MergeProgress>, DatabaseError> {
+        catch_redb_panic(|| {
             // Prefer the shard with the most runs, so that the first shards cannot starve the last
             // ones.
             let mut shards: Vec<_> = self.all().enumerate().collect();
             shards.sort_by_cached_key(|(_, shard)| std::cmp::Reverse(shard.runs().len()));
             for (index, shard) in shards {
-                if shard.is_to_merge()? {
-                    return Ok(shard.merging(index));
+                if shard.needs_merge()? {
+                    return Ok(shard.begin_merge(index));
                 }
             }
             Ok(None)
@@ -423,8 +431,8 @@ impl Shards {
     /// whether the merge is complete and the runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
-    pub fn merge(&self, merging: &mut Merging) -> Result<(Merged, bool), DatabaseError> {
-        guarded(|| self.shard(merging.index).merge(merging))
+    pub fn merge(&self, merge: &mut MergeProgress) -> Result<(MergedRecords, bool), DatabaseError> {
+        catch_redb_panic(|| self.shard(merge.index).merge(merge))
     }
 
     /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
@@ -439,25 +447,29 @@ impl Shards {
         memtable: &Memtable,
         through: u64,
         records: [u64; SHARDS],
-    ) -> Result<[Brought; SHARDS], DatabaseError> {
-        guarded(|| {
-            let mut into = [Brought::IntoTable; SHARDS];
+    ) -> Result<[FlushTarget; SHARDS], DatabaseError> {
+        catch_redb_panic(|| {
+            let mut targets = [FlushTarget::Table; SHARDS];
             for (index, shard) in self.all().enumerate() {
-                into[index] = shard.take_in((memtable, index), through, records[index])?;
+                targets[index] = shard.flush((memtable, index), through, records[index])?;
             }
-            Ok(into)
+            Ok(targets)
         })
     }
 }
 
 /// Iterates over the entries of a memtable that belong to one namespace and shard.
-fn part(memtable: &Memtable, space: Space, index: usize) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let is_ours = move |key: &[u8]| shard_of(space, key) == index;
+fn shard_entries(
+    memtable: &Memtable,
+    space: Namespace,
+    index: usize,
+) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let is_ours = move |key: &[u8]| shard_index(space, key) == index;
     // A shard's records are contiguous, but hints are sorted by target node first.
     let first = [(index << SHARD_SHIFT) as u8];
-    let start: &[u8] = if space == Space::Records && index > 0 { &first } else { &[] };
-    let records = memtable.of(space).range(start, Bound::Unbounded);
-    let records = records.take_while(move |(key, _)| space == Space::Hints || is_ours(key));
+    let start: &[u8] = if space == Namespace::Records && index > 0 { &first } else { &[] };
+    let records = memtable.entries(space).range(start, Bound::Unbounded);
+    let records = records.take_while(move |(key, _)| space == Namespace::Hints || is_ours(key));
     let records = records.filter(move |(key, _)| is_ours(key));
     records.map(|(key, value)| (&key[..], &value[..]))
 }
@@ -472,39 +484,44 @@ pub fn is_guarded() -> bool {
     GUARDED.get()
 }
 
-fn guarded<T>(work: impl FnOnce() -> Result<T, DatabaseError>) -> Result<T, DatabaseError> {
+fn catch_redb_panic<T>(
+    work: impl FnOnce() -> Result<T, DatabaseError>,
+) -> Result<T, DatabaseError> {
     let before = GUARDED.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     GUARDED.set(before);
-    let panicked = || DatabaseError::Corrupted("redb panicked while accessing a corrupt page".into());
+    let panicked =
+        || DatabaseError::Corrupted("redb panicked while accessing a corrupt page".into());
     outcome.unwrap_or_else(|_| Err(panicked()))
 }
 
 /// Returns the `meta` table key of a node metadata entry. The prefix separates these entries from
 /// the shard's own metadata.
-fn fact_key(name: &str) -> String {
+fn node_metadata_key(name: &str) -> String {
     format!("fact:{name}")
 }
 
 /// Returns the index of the shard that stores a key, based on its token. In a hint key, the token
 /// follows the target's UID.
-pub fn shard_of(space: Space, key: &[u8]) -> usize {
+pub fn shard_index(space: Namespace, key: &[u8]) -> usize {
     let token_at = match space {
-        Space::Records => 0,
-        Space::Hints => UID_BYTES,
+        Namespace::Records => 0,
+        Namespace::Hints => UID_BYTES,
     };
     key.get(token_at).map_or(0, |first| usize::from(first >> SHARD_SHIFT))
 }
 
 /// Returns the Merkle leaf for a record's stored key, or for a prefix of one.
-fn leaf_of(key: &[u8]) -> u32 {
+fn leaf_index(key: &[u8]) -> u32 {
     let token = key.first_chunk().map_or(0, |token| u128::from_be_bytes(*token));
     Span::leaf_of(Token(token)).first
 }
 
 /// Iterates over the namespace and shard index of every record and hint table.
-pub fn all_tables() -> impl Iterator<Item = (Space, usize)> {
-    [Space::Records, Space::Hints].into_iter().flat_map(|it| (0..SHARDS).map(move |at| (it, at)))
+pub fn all_tables() -> impl Iterator<Item = (Namespace, usize)> {
+    [Namespace::Records, Namespace::Hints]
+        .into_iter()
+        .flat_map(|it| (0..SHARDS).map(move |at| (it, at)))
 }
 
 /// Returns the file name of a shard.
@@ -513,11 +530,11 @@ pub fn shard_name(index: usize) -> String {
 }
 
 /// Returns whether `name` is the name of a shard file.
-pub fn is_one(name: &str) -> bool {
+pub fn is_shard_file(name: &str) -> bool {
     (0..SHARDS).any(|index| name == shard_name(index))
 }
 
-fn array<const N: usize>(
+fn read_fixed_bytes<const N: usize>(
     meta: &impl ReadableTable<&'static str, &'static [u8]>,
     name: &str,
 ) -> Result<Option<[u8; N]>, redb::StorageError> {

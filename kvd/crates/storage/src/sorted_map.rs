@@ -11,146 +11,148 @@ use std::ops::Bound;
 
 /// A key with its first 16 bytes stored inline.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Headed {
+struct PrefixedKey {
     /// The first 16 bytes of the key, padded with zeros. The full keys are compared only if these
     /// are equal.
-    head: u128,
+    prefix: u128,
     key: Bytes,
 }
 
 /// Returns the first 16 bytes of a key as a zero-padded integer. If two prefixes differ, they have
 /// the same order as their keys.
-pub fn head(key: &[u8]) -> u128 {
-    let mut head = [0; 16];
-    let length = key.len().min(head.len());
-    head[..length].copy_from_slice(&key[..length]);
-    u128::from_be_bytes(head)
+pub fn key_prefix(key: &[u8]) -> u128 {
+    let mut prefix = [0; 16];
+    let length = key.len().min(prefix.len());
+    prefix[..length].copy_from_slice(&key[..length]);
+    u128::from_be_bytes(prefix)
 }
 
-impl Headed {
+impl PrefixedKey {
     fn new(key: Bytes) -> Self {
-        Self { head: head(&key), key }
+        Self { prefix: key_prefix(&key), key }
     }
 
-    fn copy_of(key: &[u8]) -> Self {
+    fn from_slice(key: &[u8]) -> Self {
         Self::new(Bytes::copy_from_slice(key))
     }
 }
 
-impl Ord for Headed {
+impl Ord for PrefixedKey {
     fn cmp(&self, other: &Self) -> Ordering {
         self.parts().cmp(&other.parts())
     }
 }
 
-impl PartialOrd for Headed {
+impl PartialOrd for PrefixedKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 /// The prefix and bytes of a key. This trait lets lookups use a borrowed key.
-trait Parts {
+trait KeyParts {
     fn parts(&self) -> (u128, &[u8]);
 }
 
-impl Parts for Headed {
+impl KeyParts for PrefixedKey {
     fn parts(&self) -> (u128, &[u8]) {
-        (self.head, &self.key)
+        (self.prefix, &self.key)
     }
 }
 
-impl Parts for (u128, &[u8]) {
+impl KeyParts for (u128, &[u8]) {
     fn parts(&self) -> (u128, &[u8]) {
         *self
     }
 }
 
-impl<'a> Borrow<dyn Parts + 'a> for Headed {
-    fn borrow(&self) -> &(dyn Parts + 'a) {
+impl<'a> Borrow<dyn KeyParts + 'a> for PrefixedKey {
+    fn borrow(&self) -> &(dyn KeyParts + 'a) {
         self
     }
 }
 
-impl Ord for dyn Parts + '_ {
+impl Ord for dyn KeyParts + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
         self.parts().cmp(&other.parts())
     }
 }
 
-impl PartialOrd for dyn Parts + '_ {
+impl PartialOrd for dyn KeyParts + '_ {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for dyn Parts + '_ {
+impl PartialEq for dyn KeyParts + '_ {
     fn eq(&self, other: &Self) -> bool {
         self.parts() == other.parts()
     }
 }
 
-impl Eq for dyn Parts + '_ {}
+impl Eq for dyn KeyParts + '_ {}
 
 /// The minimum number of bitmap bits per key, which limits the false positive rate to 1/16.
-const BITS_A_KEY: usize = 16;
+const BITS_PER_KEY: usize = 16;
 
 /// A bitmap with one bit set per key. The bit is selected by the low bits of the key's prefix,
 /// which are effectively random for a token.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-struct Seen(Vec<u64>);
+struct KeyBitmap(Vec<u64>);
 
-impl Seen {
-    fn of(heads: impl ExactSizeIterator<Item = u128>) -> Self {
-        let bits = (2 * BITS_A_KEY * heads.len()).next_power_of_two().max(64);
-        let mut seen = Self(vec![0; bits / 64]);
-        heads.for_each(|head| seen.add(head));
-        seen
+impl KeyBitmap {
+    fn from_prefixes(prefixes: impl ExactSizeIterator<Item = u128>) -> Self {
+        let bits = (2 * BITS_PER_KEY * prefixes.len()).next_power_of_two().max(64);
+        let mut bitmap = Self(vec![0; bits / 64]);
+        prefixes.for_each(|prefix| bitmap.add(prefix));
+        bitmap
     }
 
-    fn place(&self, head: u128) -> (usize, u64) {
-        let bit = head as usize & (self.0.len() * 64 - 1);
+    fn bit_position(&self, prefix: u128) -> (usize, u64) {
+        let bit = prefix as usize & (self.0.len() * 64 - 1);
         (bit / 64, 1 << (bit % 64))
     }
 
-    fn add(&mut self, head: u128) {
-        let (word, bit) = self.place(head);
+    fn add(&mut self, prefix: u128) {
+        let (word, bit) = self.bit_position(prefix);
         self.0[word] |= bit;
     }
 
-    fn may_have(&self, head: u128) -> bool {
-        let (word, bit) = self.place(head);
+    fn may_contain(&self, prefix: u128) -> bool {
+        let (word, bit) = self.bit_position(prefix);
         self.0[word] & bit != 0
     }
 }
 
 /// A map from keys to records, sorted by key bytes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Sorted {
-    records: BTreeMap<Headed, Bytes>,
-    seen: Seen,
+pub struct SortedMap {
+    records: BTreeMap<PrefixedKey, Bytes>,
+    bitmap: KeyBitmap,
 }
 
-impl Sorted {
+impl SortedMap {
     /// Inserts a record, and returns the previous record of the key.
     pub fn insert(&mut self, key: Bytes, record: Bytes) -> Option<Bytes> {
-        let key = Headed::new(key);
-        let head = key.head;
+        let key = PrefixedKey::new(key);
+        let prefix = key.prefix;
         let before = self.records.insert(key, record);
-        match self.records.len() * BITS_A_KEY > self.seen.0.len() * 64 {
-            true => self.seen = Seen::of(self.records.keys().map(|key| key.head)),
-            false => self.seen.add(head),
+        match self.records.len() * BITS_PER_KEY > self.bitmap.0.len() * 64 {
+            true => {
+                self.bitmap = KeyBitmap::from_prefixes(self.records.keys().map(|key| key.prefix))
+            }
+            false => self.bitmap.add(prefix),
         }
         before
     }
 
     /// Returns the record of a key.
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        let head = head(key);
-        if self.records.is_empty() || !self.seen.may_have(head) {
+        let prefix = key_prefix(key);
+        if self.records.is_empty() || !self.bitmap.may_contain(prefix) {
             return None;
         }
-        self.records.get(&(head, key) as &dyn Parts)
+        self.records.get(&(prefix, key) as &dyn KeyParts)
     }
 
     /// Returns whether the map contains `key`.
@@ -170,7 +172,7 @@ impl Sorted {
 
     /// Iterates over all keys and records in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.records.iter().map(|(headed, record)| (&headed.key, record))
+        self.records.iter().map(|(prefixed, record)| (&prefixed.key, record))
     }
 
     /// Iterates in key order from `start` (inclusive) to `end`. `end` must not be before `start`.
@@ -179,8 +181,9 @@ impl Sorted {
         start: &[u8],
         end: Bound<&[u8]>,
     ) -> impl DoubleEndedIterator<Item = (&Bytes, &Bytes)> + use<'_> {
-        let range = (Bound::Included(Headed::copy_of(start)), end.map(Headed::copy_of));
-        self.records.range(range).map(|(headed, record)| (&headed.key, record))
+        let range =
+            (Bound::Included(PrefixedKey::from_slice(start)), end.map(PrefixedKey::from_slice));
+        self.records.range(range).map(|(prefixed, record)| (&prefixed.key, record))
     }
 }
 
@@ -192,17 +195,17 @@ mod tests {
     /// Generates short and long keys, including keys with trailing zeros and keys with a common
     /// prefix.
     fn key() -> impl Strategy<Value = Bytes> {
-        let head = prop::sample::select(vec![0_usize, 1, 15, 16, 17]);
+        let prefix = prop::sample::select(vec![0_usize, 1, 15, 16, 17]);
         let tail = prop::collection::vec(0..3_u8, 0..4);
-        (head, tail).prop_map(|(head, tail)| [vec![1; head], tail].concat().into())
+        (prefix, tail).prop_map(|(prefix, tail)| [vec![1; prefix], tail].concat().into())
     }
 
     proptest! {
         #[test]
-        fn it_is_a_map_in_the_order_of_bytes(
+        fn sorted_map_behaves_like_a_btree_map(
             keys in prop::collection::vec(key(), 0..40), start in key(), end in key()
         ) {
-            let (mut sorted, mut plain) = (Sorted::default(), BTreeMap::<Bytes, Bytes>::new());
+            let (mut sorted, mut plain) = (SortedMap::default(), BTreeMap::<Bytes, Bytes>::new());
             for (number, key) in keys.into_iter().enumerate() {
                 let record = Bytes::from(number.to_string());
                 let before = sorted.insert(key.clone(), record.clone());

@@ -19,7 +19,9 @@ mod tests;
 mod writer;
 
 pub(crate) use format::segment_name;
-pub use format::{Entry, Group, SEGMENT_BYTES, Space, entry_bytes, is_segment, segment_at};
-pub use replay::{Damage, Replayed, entries};
-pub use spares::Spares;
+pub use format::{
+    CommitGroup, Entry, Namespace, SEGMENT_BYTES, entry_bytes, is_segment, segment_at,
+};
+pub use replay::{Corruption, ReplayReport, read_entries};
+pub use spares::SparePool;
 pub use writer::Log;

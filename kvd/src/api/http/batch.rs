@@ -1,7 +1,7 @@
 //! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
 use super::headers::{Operation, Options};
-use super::kv::{bytes, empty_context, line, read_whole};
+use super::kv::{bytes_response, empty_context, item_to_json, read_body};
 use super::query::Parameters;
 use crate::api::caller::check_http;
 use crate::api::client;
@@ -35,7 +35,7 @@ const FAILED: HeaderName = HeaderName::from_static("kvd-failed");
 /// One document of a batch request. A document with a value is a put, and one without is a get.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Item {
+struct BatchDocument {
     key: Option<String>,
     key_b64: Option<String>,
     value: Option<String>,
@@ -47,12 +47,12 @@ struct Item {
 /// The `what` field of the batch size error, which is matched to select HTTP status 413.
 const TOO_LARGE: &str = "the batch is too large";
 
-enum Ask {
+enum BatchOperation {
     Get(Bytes),
     Put(PutRequest),
 }
 
-pub(super) async fn answer(
+pub(super) async fn handle(
     daemon: &Arc<Daemon>,
     head: Parts,
     body: Body,
@@ -61,7 +61,7 @@ pub(super) async fn answer(
     match run(daemon, head, body, keyspace).await {
         // The error code is ARGUMENT_INVALID, as over gRPC, which on its own maps to 400.
         Err(failure) if failure.what == TOO_LARGE => {
-            let mut response = Protocol::Http.refuse(&failure);
+            let mut response = Protocol::Http.error_response(&failure);
             *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
             Ok(response)
         }
@@ -76,31 +76,34 @@ async fn run(
     body: Body,
     keyspace: String,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["r", "w", "strict", "timeout"])?;
-    let options = Options::of(&head.headers, Operation::Batch)?;
-    let (r, w) = (asked.number("r")?, asked.number("w")?);
-    let (strict, timeout_ms) = (asked.flag("strict")?, asked.timeout_ms()?);
+    let params = Parameters::from_query(head.uri.query(), &["r", "w", "strict", "timeout"])?;
+    let options = Options::from_headers(&head.headers, Operation::Batch)?;
+    let (r, w) = (params.number("r")?, params.number("w")?);
+    let (strict, timeout_ms) = (params.flag("strict")?, params.timeout_ms()?);
     let too_large = |limit: String| {
-        errors::argument(TOO_LARGE, format!("the limit is {limit}; split it into smaller batches"))
+        errors::invalid_argument(
+            TOO_LARGE,
+            format!("the limit is {limit}; split it into smaller batches"),
+        )
     };
     let too_long = |_| too_large(format!("{BODY_BYTES_MAX} bytes"));
-    let body = read_whole(&head, body, BODY_BYTES_MAX, too_long).await?;
-    let (mut gets, mut puts, mut places) = (Vec::new(), Vec::new(), Vec::new());
-    for (number, item) in items(&body)?.into_iter().enumerate() {
-        let wrong = |why: String| {
+    let body = read_body(&head, body, BODY_BYTES_MAX, too_long).await?;
+    let (mut gets, mut puts, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+    for (number, item) in parse_documents(&body)?.into_iter().enumerate() {
+        let invalid = |why: String| {
             let what = format!("invalid document {} in the batch", number + 1);
-            errors::argument(&what, why)
+            errors::invalid_argument(&what, why)
         };
-        match item.ask().map_err(wrong)? {
-            Ask::Get(key) => {
-                places.push((false, gets.len()));
+        match item.into_operation().map_err(invalid)? {
+            BatchOperation::Get(key) => {
+                positions.push((false, gets.len()));
                 gets.push(key);
             }
-            Ask::Put(mut put) => {
+            BatchOperation::Put(mut put) => {
                 if !put.replace && put.context.is_empty() {
                     put.context = empty_context(&daemon.node, &keyspace, &put.key, false);
                 }
-                places.push((true, puts.len()));
+                positions.push((true, puts.len()));
                 puts.push(PutRequest {
                     keyspace: keyspace.clone(),
                     w,
@@ -132,8 +135,9 @@ async fn run(
             client::store_many(daemon, head.extensions.clone(), request).await?.outcomes
         }
     };
-    let mut not_read =
-        errors::of_a_read(errors::overloaded("this key would exceed the response size limit"));
+    let mut not_read = errors::into_read_failure(errors::overloaded(
+        "this key would exceed the response size limit",
+    ));
     let mut got = Vec::new();
     if !gets.is_empty() {
         let request = GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms };
@@ -145,7 +149,7 @@ async fn run(
     }
     let puts = put_keys.iter().zip(puts).map(|(key, outcome)| match outcome.outcome {
         Some(put_outcome::Outcome::Stored(reply)) => {
-            let mut stored = named(key);
+            let mut stored = key_document(key);
             stored["context"] = json!(context::to_text(&reply.context));
             if reply.revision > 0 {
                 stored["revision"] = json!(reply.revision.to_string());
@@ -155,31 +159,31 @@ async fn run(
             }
             (stored, true)
         }
-        Some(put_outcome::Outcome::Failed(failure)) => (failed(key, &failure), false),
-        None => (named(key), false),
+        Some(put_outcome::Outcome::Failed(failure)) => (error_document(key, &failure), false),
+        None => (key_document(key), false),
     });
     let puts: Vec<(Value, bool)> = puts.collect();
     let mut got = got.into_iter();
     let gets = gets.iter().map(|key| match got.next().and_then(|outcome| outcome.outcome) {
         Some(get_outcome::Outcome::Found(reply)) => {
             let (siblings, context) = (reply.siblings, reply.context);
-            (line(&ScanItem { key: key.clone(), siblings, context }, false), true)
+            (item_to_json(&ScanItem { key: key.clone(), siblings, context }, false), true)
         }
-        Some(get_outcome::Outcome::Failed(failure)) => (failed(key, &failure), false),
-        None => (failed(key, &not_read), false),
+        Some(get_outcome::Outcome::Failed(failure)) => (error_document(key, &failure), false),
+        None => (error_document(key, &not_read), false),
     });
     let gets: Vec<(Value, bool)> = gets.collect();
-    let all = places.into_iter().map(|(is_put, at)| if is_put { &puts[at] } else { &gets[at] });
+    let all = positions.into_iter().map(|(is_put, at)| if is_put { &puts[at] } else { &gets[at] });
     let (mut text, mut failures) = (String::new(), 0_u32);
     for (document, is_done) in all {
         text += &format!("{document}\n");
         failures += u32::from(!is_done);
     }
-    let mut answer = bytes(text.into(), "application/jsonl", false);
+    let mut response = bytes_response(text.into(), "application/jsonl", false);
     if failures > 0 {
-        answer.headers_mut().insert(FAILED, failures.into());
+        response.headers_mut().insert(FAILED, failures.into());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Derives the request ID of the document at `index` from the batch's ID, so that a retried batch
@@ -194,29 +198,34 @@ fn request_id(batch: &Bytes, index: usize) -> Bytes {
 
 /// Parses a body into documents. Newlines between documents are optional, because `curl -d @FILE`
 /// strips them.
-fn items(body: &[u8]) -> Result<Vec<Item>, Failure> {
-    let wrong = |why: String| errors::argument("invalid batch", why);
+fn parse_documents(body: &[u8]) -> Result<Vec<BatchDocument>, Failure> {
+    let invalid = |why: String| errors::invalid_argument("invalid batch", why);
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(wrong("the body is encoded as UTF-16, but must be UTF-8".into()));
+        return Err(invalid("the body is encoded as UTF-16, but must be UTF-8".into()));
     }
     let text = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    let items = serde_json::Deserializer::from_slice(text).into_iter::<Item>();
-    let items = items.collect::<Result<Vec<Item>, _>>().map_err(|error| {
-        wrong(format!("{error}; expected documents such as {{\"key\":\"k\",\"value\":\"v\"}}"))
+    let items = serde_json::Deserializer::from_slice(text).into_iter::<BatchDocument>();
+    let items = items.collect::<Result<Vec<BatchDocument>, _>>().map_err(|error| {
+        invalid(format!("{error}; expected documents such as {{\"key\":\"k\",\"value\":\"v\"}}"))
     })?;
     match items.is_empty() {
-        true => Err(wrong("the request body is empty".into())),
+        true => Err(invalid("the request body is empty".into())),
         false => Ok(items),
     }
 }
 
-impl Item {
-    fn ask(self) -> Result<Ask, String> {
-        let key = one_of("key", self.key, self.key_b64)?.ok_or("the key field is missing")?;
-        let value = one_of("value", self.value, self.value_b64)?;
+impl BatchDocument {
+    fn into_operation(self) -> Result<BatchOperation, String> {
+        let key =
+            text_or_base64("key", self.key, self.key_b64)?.ok_or("the key field is missing")?;
+        let value = text_or_base64("value", self.value, self.value_b64)?;
         let is_get = self.context.is_none() && self.ttl.is_none();
         let Some(value) = value else {
-            return if is_get { Ok(Ask::Get(key)) } else { Err("context and ttl require a value field".into()) };
+            return if is_get {
+                Ok(BatchOperation::Get(key))
+            } else {
+                Err("context and ttl require a value field".into())
+            };
         };
         let context = self.context.map(|text| context::from_text(&text));
         let ttl_ms = self.ttl.map(|text| ttl::parse(&text));
@@ -227,7 +236,7 @@ impl Item {
             return Err(format!("ttl must be {}", ttl::WANTED));
         }
         let (context, ttl_ms) = (context.flatten(), ttl_ms.flatten());
-        Ok(Ask::Put(PutRequest {
+        Ok(BatchOperation::Put(PutRequest {
             key,
             value,
             replace: context.is_none(),
@@ -240,7 +249,7 @@ impl Item {
 
 /// Returns the bytes of a field that can be given either as text (`name`) or in base64
 /// (`name_b64`).
-fn one_of(
+fn text_or_base64(
     name: &str,
     text: Option<String>,
     encoded: Option<String>,
@@ -256,12 +265,12 @@ fn one_of(
     }
 }
 
-fn named(key: &Bytes) -> Value {
-    line(&ScanItem { key: key.clone(), ..ScanItem::default() }, true)
+fn key_document(key: &Bytes) -> Value {
+    item_to_json(&ScanItem { key: key.clone(), ..ScanItem::default() }, true)
 }
 
-fn failed(key: &Bytes, failure: &ErrorDetail) -> Value {
-    let mut document = named(key);
+fn error_document(key: &Bytes, failure: &ErrorDetail) -> Value {
+    let mut document = key_document(key);
     document["error"] = to_json(failure);
     document
 }
@@ -272,28 +281,29 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn documents_follow_each_other_with_ends_of_lines_or_without() {
+    fn documents_parse_with_or_without_newlines() {
         let text = "{\"key\":\"a\",\"value\":\"1\"}\r\n{\"key\":\"b\"}";
-        let count = |body: &str| items(body.as_bytes()).map(|items| items.len()).ok();
+        let count = |body: &str| parse_documents(body.as_bytes()).map(|items| items.len()).ok();
         assert_eq!(count(text), Some(2));
         assert_eq!(count(&text.replace("\r\n", "")), Some(2));
         assert_eq!(count(&format!("\u{feff}{text}\n\n")), Some(2));
-        for wrong in ["", "[]", "{\"key\":1}", "{\"kye\":\"a\"}", "{\"key\":\"a\"", "\u{fffe}"] {
-            assert_eq!(count(wrong), None, "{wrong}");
+        for invalid in ["", "[]", "{\"key\":1}", "{\"kye\":\"a\"}", "{\"key\":\"a\"", "\u{fffe}"] {
+            assert_eq!(count(invalid), None, "{invalid}");
         }
-        let why = items(b"\xff\xfe{\0").unwrap_err().why;
+        let why = parse_documents(b"\xff\xfe{\0").unwrap_err().why;
         assert!(why.contains("UTF-16"), "{why}");
     }
 
     #[test]
-    fn with_a_value_it_is_a_put_and_without_one_a_get() {
-        let ask = |text: &str| items(text.as_bytes()).unwrap().remove(0).ask();
-        let Ok(Ask::Put(put)) = ask(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#) else {
+    fn document_is_a_put_only_if_it_has_a_value() {
+        let ask = |text: &str| parse_documents(text.as_bytes()).unwrap().remove(0).into_operation();
+        let Ok(BatchOperation::Put(put)) = ask(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#)
+        else {
             panic!("expected a put")
         };
         assert_eq!((&put.key[..], put.replace, put.ttl_ms), (&b"\xff"[..], true, Some(2000)));
-        assert!(matches!(ask(r#"{"key":"k"}"#), Ok(Ask::Get(key)) if key == "k"));
-        for wrong in [
+        assert!(matches!(ask(r#"{"key":"k"}"#), Ok(BatchOperation::Get(key)) if key == "k"));
+        for invalid in [
             r#"{"value":"v"}"#,
             r#"{"key":"k","ttl":"2s"}"#,
             r#"{"key":"k","value":"v","ttl":"soon"}"#,
@@ -301,23 +311,23 @@ mod tests {
             r#"{"key":"k","key_b64":"aw==","value":"v"}"#,
             r#"{"key":"k","value_b64":"?"}"#,
         ] {
-            assert!(ask(wrong).is_err(), "{wrong}");
+            assert!(ask(invalid).is_err(), "{invalid}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_key_and_value_arrive_as_they_are(key: String, value: Vec<u8>) {
+        fn arbitrary_keys_and_values_round_trip(key: String, value: Vec<u8>) {
             let document = json!({ "key": key, "value_b64": STANDARD.encode(&value) }).to_string();
-            let Ok(Ask::Put(put)) = items(document.as_bytes()).unwrap().remove(0).ask() else {
+            let Ok(BatchOperation::Put(put)) = parse_documents(document.as_bytes()).unwrap().remove(0).into_operation() else {
                 panic!("expected a put")
             };
             prop_assert_eq!((put.key, put.value), (Bytes::from(key), Bytes::from(value)));
         }
 
         #[test]
-        fn any_body_is_taken_or_refused(body: Vec<u8>) {
-            let _ = items(&body);
+        fn arbitrary_body_never_panics(body: Vec<u8>) {
+            let _ = parse_documents(&body);
         }
     }
 }

@@ -17,7 +17,7 @@ const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 /// The known `Kvd-` headers: the request options, followed by the response headers that a client
 /// may copy into a request. Any other `Kvd-` header is a misspelled option or one from a later
 /// release.
-const KNOWN: [&str; 10] = [
+const KNOWN_HEADERS: [&str; 10] = [
     "context",
     "request-id",
     "retry",
@@ -44,14 +44,14 @@ pub(super) enum Operation {
 
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Tags {
+pub(super) enum EntityTags {
     /// The wildcard `*`, which matches any value.
     Any,
     /// The contexts among the listed entity tags. Tags that kvd did not issue are left out.
     Contexts(Vec<Bytes>),
 }
 
-impl Tags {
+impl EntityTags {
     /// Returns whether a value with this context matches the tags.
     pub(super) fn matches(&self, context: &Bytes) -> bool {
         match self {
@@ -65,8 +65,8 @@ impl Tags {
 #[derive(Debug)]
 pub(super) struct Options {
     pub(super) context: Option<Bytes>,
-    pub(super) if_match: Option<Tags>,
-    pub(super) if_none_match: Option<Tags>,
+    pub(super) if_match: Option<EntityTags>,
+    pub(super) if_none_match: Option<EntityTags>,
     pub(super) ttl_ms: Option<u64>,
     /// The request ID, or empty if the client sent none.
     pub(super) request_id: Bytes,
@@ -75,14 +75,17 @@ pub(super) struct Options {
 
 impl Options {
     /// Parses the options, and rejects those that the operation does not support.
-    pub(super) fn of(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
+    pub(super) fn from_headers(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
         use Operation::{Add, Batch, Delete, Get, List, Put, Touch};
         let is_unknown = |name: &&HeaderName| {
-            name.as_str().strip_prefix("kvd-").is_some_and(|option| !KNOWN.contains(&option))
+            name.as_str()
+                .strip_prefix("kvd-")
+                .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let why = "the supported headers are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
-            return Err(errors::argument(&format!("unknown header {name}"), why));
+            let why =
+                "the supported headers are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
+            return Err(errors::invalid_argument(&format!("unknown header {name}"), why));
         }
         let request_id = request_id(headers)?;
         let options = Self {
@@ -124,70 +127,79 @@ impl Options {
             ),
         ];
         match unsupported.into_iter().find(|(_, is_present, _)| *is_present) {
-            Some((name, _, why)) => {
-                Err(errors::argument(&format!("{name} is not supported for this request"), why))
-            }
+            Some((name, _, why)) => Err(errors::invalid_argument(
+                &format!("{name} is not supported for this request"),
+                why,
+            )),
             None => Ok(options),
         }
     }
 }
 
-fn invalid(name: &str, why: impl Into<String>) -> Failure {
-    errors::argument(&format!("invalid {name} header"), why)
+fn invalid_header(name: &str, why: impl Into<String>) -> Failure {
+    errors::invalid_argument(&format!("invalid {name} header"), why)
 }
 
 /// Returns the value of a header that may appear only once.
-fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Failure> {
+fn single_header_value<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a str>, Failure> {
     let mut values = headers.get_all(name).into_iter();
     match (values.next().map(HeaderValue::to_str), values.next()) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(Err(_)), None) => Err(invalid(name.as_str(), "it must be ASCII text")),
-        (Some(_), Some(_)) => Err(invalid(name.as_str(), "it appears more than once")),
+        (Some(Err(_)), None) => Err(invalid_header(name.as_str(), "it must be ASCII text")),
+        (Some(_), Some(_)) => Err(invalid_header(name.as_str(), "it appears more than once")),
     }
 }
 
 fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
-    let refused = || invalid("Kvd-Context", "it must be the Kvd-Context of an earlier response");
-    single(headers, &CONTEXT)?.map(|text| context::from_text(text).ok_or_else(refused)).transpose()
+    let refused =
+        || invalid_header("Kvd-Context", "it must be the Kvd-Context of an earlier response");
+    single_header_value(headers, &CONTEXT)?
+        .map(|text| context::from_text(text).ok_or_else(refused))
+        .transpose()
 }
 
 /// Parses the entity tags in a header. Weak tags compare like strong ones: a tag identifies a
 /// version of the value rather than its encoding, so it stays exact when a compressing proxy marks
 /// it as weak.
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<Tags> {
+fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
     headers.get(name)?;
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
     let tags: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
     if tags == ["*"] {
-        return Some(Tags::Any);
+        return Some(EntityTags::Any);
     }
     let parse = |tag: &&str| context::from_text(tag.trim_start_matches("W/").trim_matches('"'));
-    Some(Tags::Contexts(tags.iter().filter_map(parse).collect()))
+    Some(EntityTags::Contexts(tags.iter().filter_map(parse).collect()))
 }
 
 /// Parses `Kvd-Request-Id`, which is 16 bytes in hex, with or without dashes.
 fn request_id(headers: &HeaderMap) -> Result<Bytes, Failure> {
-    let Some(text) = single(headers, &REQUEST_ID)? else { return Ok(Bytes::new()) };
+    let Some(text) = single_header_value(headers, &REQUEST_ID)? else { return Ok(Bytes::new()) };
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     let is_hex = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
     let id = id.map(|id| id.to_be_bytes().to_vec().into());
-    id.ok_or_else(|| invalid("Kvd-Request-Id", "it must be a UUID or 32 hex digits"))
+    id.ok_or_else(|| invalid_header("Kvd-Request-Id", "it must be a UUID or 32 hex digits"))
 }
 
 fn is_retry(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {
-    match single(headers, &RETRY)? {
+    match single_header_value(headers, &RETRY)? {
         None | Some("false") => Ok(false),
         Some("true") if has_request_id => Ok(true),
-        Some("true") => Err(invalid("Kvd-Retry", "it needs the first attempt's Kvd-Request-Id")),
-        Some(_) => Err(invalid("Kvd-Retry", "it must be true or false")),
+        Some("true") => {
+            Err(invalid_header("Kvd-Retry", "it needs the first attempt's Kvd-Request-Id"))
+        }
+        Some(_) => Err(invalid_header("Kvd-Retry", "it must be true or false")),
     }
 }
 
 fn ttl_ms(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
-    let refused = || invalid("Kvd-Ttl", format!("it must be {}", ttl::WANTED));
-    single(headers, &TTL)?.map(|text| ttl::parse(text).ok_or_else(refused)).transpose()
+    let refused = || invalid_header("Kvd-Ttl", format!("it must be {}", ttl::WANTED));
+    single_header_value(headers, &TTL)?.map(|text| ttl::parse(text).ok_or_else(refused)).transpose()
 }
 
 #[cfg(test)]
@@ -205,7 +217,12 @@ mod tests {
     #[test]
     fn a_repeated_option_is_rejected() {
         let twice = headers(&[("kvd-ttl", "1s"), ("kvd-ttl", "2s")]);
-        assert!(Options::of(&twice, Operation::Put).unwrap_err().why.contains("more than once"));
+        assert!(
+            Options::from_headers(&twice, Operation::Put)
+                .unwrap_err()
+                .why
+                .contains("more than once")
+        );
     }
 
     proptest! {
@@ -217,7 +234,7 @@ mod tests {
             let list = contexts.iter().map(tag).collect::<Vec<_>>().join(" , ");
             let found = tags(&headers(&[("if-match", &junk), ("if-match", &list)]), &IF_MATCH);
             let expected = contexts.into_iter().map(|(context, _)| context.into()).collect();
-            prop_assert_eq!(found, Some(Tags::Contexts(expected)));
+            prop_assert_eq!(found, Some(EntityTags::Contexts(expected)));
         }
     }
 }

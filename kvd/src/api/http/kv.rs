@@ -1,11 +1,11 @@
 //! The HTTP key-value endpoints under `/v1/kv/KEYSPACE/KEY`.
 
-use super::headers::{Operation, Options, Tags};
+use super::headers::{EntityTags, Operation, Options};
 use super::query::{Parameters, Target};
-use super::{batch, not_allowed};
+use super::{batch, method_not_allowed};
 use crate::api::caller::check_http;
 use crate::api::daemon::Daemon;
-use crate::api::kv::followed;
+use crate::api::kv::traced;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
@@ -19,10 +19,10 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::version::vector::Clock;
 use kvd_net::access::Right;
-use kvd_net::errors::{self, Failure, key_text};
-use kvd_net::listener::memory::AnswerBytes;
-use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, json_answer};
-use kvd_net::listener::slow::Asked;
+use kvd_net::errors::{self, Failure, format_key};
+use kvd_net::listener::memory::ResponseBytes;
+use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, json_response};
+use kvd_net::listener::slow::RequestSummary;
 use proto::v1::{
     AddRequest, DeleteRequest, GetRequest, OnlyIf, PutRequest, ScanItem, ScanRequest, Sibling,
     TouchRequest, WriteReply,
@@ -49,12 +49,12 @@ const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 /// Response header with the value's expiry time, in Unix milliseconds.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("kvd-expires-at-ms");
 
-pub(super) async fn answer(
+pub(super) async fn handle(
     daemon: &Arc<Daemon>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let (mut head, body) = request.into_parts();
-    let target = Target::of(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
+    let target = Target::from_path(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
     match (&head.method, target.key) {
         (&(Method::GET | Method::HEAD), Some(key)) => {
             get(daemon, &head, target.keyspace, key).await
@@ -63,15 +63,15 @@ pub(super) async fn answer(
         (&Method::DELETE, Some(key)) => delete(daemon, &mut head, body, target.keyspace, key).await,
         (&Method::PATCH, Some(key)) => touch(daemon, &mut head, body, target.keyspace, key).await,
         (&Method::POST, Some(key)) => add(daemon, &mut head, body, target.keyspace, key).await,
-        (_, Some(_)) => Ok(not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
+        (_, Some(_)) => Ok(method_not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
         (&(Method::GET | Method::HEAD), None) => list(daemon, &head, target.keyspace).await,
         (&Method::POST, None) => {
-            let (trace, keyspace) = (followed::trace(&head.extensions), target.keyspace.clone());
-            let asked = Asked { verb: "batch", keyspace, key: Bytes::new() };
-            let work = Box::pin(batch::answer(daemon, head, body, target.keyspace));
-            followed::follow(daemon, trace, asked, work, followed::nobody).await
+            let (trace, keyspace) = (traced::trace(&head.extensions), target.keyspace.clone());
+            let params = RequestSummary { verb: "batch", keyspace, key: Bytes::new() };
+            let work = Box::pin(batch::handle(daemon, head, body, target.keyspace));
+            traced::instrument(daemon, trace, params, work, traced::no_participants).await
         }
-        (_, None) => Ok(not_allowed("GET, HEAD, POST")),
+        (_, None) => Ok(method_not_allowed("GET, HEAD, POST")),
     }
 }
 
@@ -81,67 +81,74 @@ async fn get(
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["r", "timeout"])?;
-    let options = Options::of(&head.headers, Operation::Get)?;
+    let params = Parameters::from_query(head.uri.query(), &["r", "timeout"])?;
+    let options = Options::from_headers(&head.headers, Operation::Get)?;
     let request = GetRequest {
-        r: asked.number("r")?,
-        timeout_ms: asked.timeout_ms()?,
+        r: params.number("r")?,
+        timeout_ms: params.timeout_ms()?,
         keyspace: keyspace.clone(),
         key: key.clone(),
         explain: false,
         without_values: head.method == Method::HEAD,
     };
-    let reply = followed::read(daemon, &head.extensions, request).await?;
+    let reply = traced::read(daemon, &head.extensions, request).await?;
     let is_head = head.method == Method::HEAD;
-    let mut answer = match &reply.siblings[..] {
+    let mut response = match &reply.siblings[..] {
         [] => {
-            let what = format!("key {} not found in {}", key_text(&key), named(&keyspace));
-            json_answer(404, &json!({ "code": "NOT_FOUND", "what": what }))
+            let what =
+                format!("key {} not found in {}", format_key(&key), keyspace_label(&keyspace));
+            json_response(404, &json!({ "code": "NOT_FOUND", "what": what }))
         }
         // Conditions apply only to a response that would otherwise succeed (RFC 9110, 13.2.1).
         [_] if options.if_match.is_some_and(|tags| !tags.matches(&reply.context)) => {
-            Protocol::Http.refuse(&errors::read_condition_failed(&key))
+            Protocol::Http.error_response(&errors::read_condition_failed(&key))
         }
         [only] => {
             let is_cached = options.if_none_match.is_some_and(|tags| tags.matches(&reply.context));
-            let mut answer =
-                bytes(only.value.clone(), "application/octet-stream", is_head || is_cached);
-            answer.headers_mut().insert(CONTENT_LENGTH, only.size.into());
+            let mut response = bytes_response(
+                only.value.clone(),
+                "application/octet-stream",
+                is_head || is_cached,
+            );
+            response.headers_mut().insert(CONTENT_LENGTH, only.size.into());
             if is_cached {
-                *answer.status_mut() = StatusCode::NOT_MODIFIED;
-                answer.headers_mut().remove(CONTENT_LENGTH);
-                answer.headers_mut().remove(CONTENT_TYPE);
+                *response.status_mut() = StatusCode::NOT_MODIFIED;
+                response.headers_mut().remove(CONTENT_LENGTH);
+                response.headers_mut().remove(CONTENT_TYPE);
             }
             if only.revision > 0 {
-                answer.headers_mut().insert(REVISION, only.revision.into());
+                response.headers_mut().insert(REVISION, only.revision.into());
             }
             if only.expires_at_ms > 0 {
-                answer.headers_mut().insert(EXPIRES_AT_MS, only.expires_at_ms.into());
+                response.headers_mut().insert(EXPIRES_AT_MS, only.expires_at_ms.into());
             }
-            answer
+            response
         }
         several => {
-            let what = format!("{} has {} values", key_text(&key), several.len());
+            let what = format!("{} has {} values", format_key(&key), several.len());
             let is_integer = |text: &str| text.trim().parse::<i64>().is_ok();
             let may_be_counter = several.iter().any(|it| !it.is_from_put)
                 && several.iter().all(|it| str::from_utf8(&it.value).is_ok_and(is_integer));
             let advice = match may_be_counter {
-                false => "put a single value with the context from this response to replace all values",
+                false => {
+                    "put a single value with the context from this response to replace all values"
+                }
                 true => "add 0 if the key is a counter; otherwise put one value with this context",
             };
             let mut found = json!({ "code": "SEVERAL_VALUES", "what": what, "advice": advice });
             found["context"] = json!(context::to_text(&reply.context));
-            found["values"] = several.iter().map(|it| value(it, false)).collect();
-            let mut answer = bytes(format!("{found}\n").into(), "application/json", is_head);
-            *answer.status_mut() = StatusCode::CONFLICT;
+            found["values"] = several.iter().map(|it| sibling_to_json(it, false)).collect();
+            let mut response =
+                bytes_response(format!("{found}\n").into(), "application/json", is_head);
+            *response.status_mut() = StatusCode::CONFLICT;
             if is_head {
-                answer.headers_mut().remove(CONTENT_LENGTH); // the values were not read
+                response.headers_mut().remove(CONTENT_LENGTH); // the values were not read
             }
-            answer
+            response
         }
     };
-    add_context(&mut answer, &reply.context);
-    Ok(answer)
+    add_context(&mut response, &reply.context);
+    Ok(response)
 }
 
 async fn put(
@@ -151,26 +158,26 @@ async fn put(
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let options = Options::of(&head.headers, Operation::Put)?;
+    let params = Parameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
+    let options = Options::from_headers(&head.headers, Operation::Put)?;
     let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
     let request = PutRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
         adds: None,
-        w: asked.number("w")?,
-        strict: asked.flag("strict")?,
-        timeout_ms: asked.timeout_ms()?,
+        w: params.number("w")?,
+        strict: params.flag("strict")?,
+        timeout_ms: params.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
         ttl_ms: options.ttl_ms,
-        value: received(daemon, head, body, &keyspace).await?,
+        value: read_value(daemon, head, body, &keyspace).await?,
         keyspace,
         key,
         explain: false,
     };
-    Ok(written(followed::store(daemon, take(&mut head.extensions), request).await?))
+    Ok(write_response(traced::store(daemon, take(&mut head.extensions), request).await?))
 }
 
 async fn delete(
@@ -180,16 +187,16 @@ async fn delete(
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let options = Options::of(&head.headers, Operation::Delete)?;
+    let params = Parameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
+    let options = Options::from_headers(&head.headers, Operation::Delete)?;
     let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
     require_no_body(head, body, "DELETE takes no value").await?;
     let request = DeleteRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
-        w: asked.number("w")?,
-        strict: asked.flag("strict")?,
-        timeout_ms: asked.timeout_ms()?,
+        w: params.number("w")?,
+        strict: params.flag("strict")?,
+        timeout_ms: params.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
@@ -197,7 +204,7 @@ async fn delete(
         key,
         explain: false,
     };
-    Ok(written(followed::remove(daemon, take(&mut head.extensions), request).await?))
+    Ok(write_response(traced::remove(daemon, take(&mut head.extensions), request).await?))
 }
 
 /// Increments a counter and responds with its new value.
@@ -208,21 +215,25 @@ async fn add(
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["add", "timeout"])?;
-    let Options { request_id, is_retry, ttl_ms, .. } = Options::of(&head.headers, Operation::Add)?;
-    let by = asked.number::<i64>("add")?.ok_or_else(|| {
-        errors::argument("missing query parameter add", "specify the increment in the query, for example ?add=1")
+    let params = Parameters::from_query(head.uri.query(), &["add", "timeout"])?;
+    let Options { request_id, is_retry, ttl_ms, .. } =
+        Options::from_headers(&head.headers, Operation::Add)?;
+    let by = params.number::<i64>("add")?.ok_or_else(|| {
+        errors::invalid_argument(
+            "missing query parameter add",
+            "specify the increment in the query, for example ?add=1",
+        )
     })?;
     require_no_body(head, body, "the increment belongs in the query: ?add=1").await?;
-    let timeout_ms = asked.timeout_ms()?;
+    let timeout_ms = params.timeout_ms()?;
     let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry, ttl_ms };
-    let reply = followed::add(daemon, take(&mut head.extensions), request).await?;
-    let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
+    let reply = traced::add(daemon, take(&mut head.extensions), request).await?;
+    let mut response = bytes_response(reply.number.to_string().into(), "text/plain", false);
     if reply.revision > 0 {
-        answer.headers_mut().insert(REVISION, reply.revision.into());
+        response.headers_mut().insert(REVISION, reply.revision.into());
     }
-    add_context(&mut answer, &reply.context);
-    Ok(answer)
+    add_context(&mut response, &reply.context);
+    Ok(response)
 }
 
 /// Changes the expiry of a value.
@@ -233,92 +244,97 @@ async fn touch(
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let asked = Parameters::of(head.uri.query(), &["timeout"])?;
-    let Options { ttl_ms, .. } = Options::of(&head.headers, Operation::Touch)?;
+    let params = Parameters::from_query(head.uri.query(), &["timeout"])?;
+    let Options { ttl_ms, .. } = Options::from_headers(&head.headers, Operation::Touch)?;
     if ttl_ms.is_none() {
         let why = format!("PATCH sets the TTL of a value, which must be {}", ttl::WANTED);
-        return Err(errors::argument("missing Kvd-Ttl header", why));
+        return Err(errors::invalid_argument("missing Kvd-Ttl header", why));
     }
     require_no_body(head, body, "PATCH changes only the TTL; use PUT to change the value").await?;
-    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: asked.timeout_ms()? };
-    Ok(written(followed::touch(daemon, take(&mut head.extensions), request).await?))
+    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: params.timeout_ms()? };
+    Ok(write_response(traced::touch(daemon, take(&mut head.extensions), request).await?))
 }
 
 /// Responds with one page of a scan, as one JSON line per key.
 async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Response<Body>, Failure> {
     const KNOWN: [&str; 9] =
         ["prefix", "from", "to", "reverse", "after", "limit", "keys_only", "complete", "timeout"];
-    let asked = Parameters::of(head.uri.query(), &KNOWN)?;
-    Options::of(&head.headers, Operation::List)?;
-    let cursor = URL_SAFE_NO_PAD.decode(asked.bytes("after")).map_err(|_| {
-        errors::argument("invalid query parameter after", "it must be the Kvd-Next header of the previous page")
+    let params = Parameters::from_query(head.uri.query(), &KNOWN)?;
+    Options::from_headers(&head.headers, Operation::List)?;
+    let cursor = URL_SAFE_NO_PAD.decode(params.bytes("after")).map_err(|_| {
+        errors::invalid_argument(
+            "invalid query parameter after",
+            "it must be the Kvd-Next header of the previous page",
+        )
     })?;
-    let keys_only = asked.flag("keys_only")?.unwrap_or(false);
+    let keys_only = params.flag("keys_only")?.unwrap_or(false);
     let request = ScanRequest {
         without_values: keys_only,
         keyspace,
         cursor: cursor.into(),
-        limit: asked.number("limit")?.unwrap_or(0),
-        prefix: asked.bytes("prefix"),
+        limit: params.number("limit")?.unwrap_or(0),
+        prefix: params.bytes("prefix"),
         partition: None,
-        timeout_ms: asked.timeout_ms()?,
-        require_complete: asked.flag("complete")?.unwrap_or(false),
-        from: asked.bytes("from"),
-        to: asked.bytes("to"),
-        reverse: asked.flag("reverse")?.unwrap_or(false),
+        timeout_ms: params.timeout_ms()?,
+        require_complete: params.flag("complete")?.unwrap_or(false),
+        from: params.bytes("from"),
+        to: params.bytes("to"),
+        reverse: params.flag("reverse")?.unwrap_or(false),
     };
-    let page = followed::list(daemon, &head.extensions, request).await?;
-    let there = page.items.iter().filter(|item| !item.siblings.is_empty());
-    let lines: String = there.map(|item| format!("{}\n", line(item, keys_only))).collect();
-    let mut answer = bytes(lines.into(), "application/jsonl", head.method == Method::HEAD);
+    let page = traced::list(daemon, &head.extensions, request).await?;
+    let live_items = page.items.iter().filter(|item| !item.siblings.is_empty());
+    let lines: String =
+        live_items.map(|item| format!("{}\n", item_to_json(item, keys_only))).collect();
+    let mut response =
+        bytes_response(lines.into(), "application/jsonl", head.method == Method::HEAD);
     let mut add = |name, text: String| {
         if let (false, Ok(value)) = (text.is_empty(), text.parse()) {
-            answer.headers_mut().insert(name, value);
+            response.headers_mut().insert(name, value);
         }
     };
     add(NEXT, URL_SAFE_NO_PAD.encode(&page.next));
     add(MISSING, page.missing.join(", "));
-    Ok(answer)
+    Ok(response)
 }
 
-pub(super) fn line(item: &ScanItem, keys_only: bool) -> Value {
+pub(super) fn item_to_json(item: &ScanItem, keys_only: bool) -> Value {
     let mut line = json!({ "key_b64": STANDARD.encode(&item.key) });
     if let Ok(key) = str::from_utf8(&item.key) {
         line["key"] = json!(key);
     }
     if !keys_only {
         line["context"] = json!(context::to_text(&item.context));
-        line["values"] = item.siblings.iter().map(|it| value(it, true)).collect();
+        line["values"] = item.siblings.iter().map(|it| sibling_to_json(it, true)).collect();
     }
     line
 }
 
 /// Converts a sibling and its metadata to JSON. The value is base64-encoded unless `as_text` is set
 /// and the value is valid UTF-8.
-fn value(sibling: &Sibling, as_text: bool) -> Value {
-    let mut shown = json!({
+fn sibling_to_json(sibling: &Sibling, as_text: bool) -> Value {
+    let mut fields = json!({
         "context": context::to_text(&sibling.context),
         "written_at_ms": sibling.written_at_ms,
     });
     if sibling.expires_at_ms > 0 {
-        shown["expires_at_ms"] = json!(sibling.expires_at_ms);
+        fields["expires_at_ms"] = json!(sibling.expires_at_ms);
     }
     if sibling.revision > 0 {
-        shown["revision"] = json!(sibling.revision.to_string());
+        fields["revision"] = json!(sibling.revision.to_string());
     }
     match str::from_utf8(&sibling.value) {
-        Ok(text) if as_text => shown["value"] = json!(text),
-        _ => shown["value_b64"] = json!(STANDARD.encode(&sibling.value)),
+        Ok(text) if as_text => fields["value"] = json!(text),
+        _ => fields["value_b64"] = json!(STANDARD.encode(&sibling.value)),
     }
-    shown
+    fields
 }
 
-fn named(keyspace: &str) -> String {
+fn keyspace_label(keyspace: &str) -> String {
     format!("keyspace {keyspace}")
 }
 
 /// Reads the body of a put, enforcing the keyspace's value size limit.
-async fn received(
+async fn read_value(
     daemon: &Daemon,
     head: &Parts,
     body: Body,
@@ -326,31 +342,31 @@ async fn received(
 ) -> Result<Bytes, Failure> {
     let cluster = daemon.node.cluster()?;
     let keyspace = cluster.keyspace(keyspace)?;
-    let most = keyspace.value_bytes_max;
-    let too_large = |bytes| errors::value_too_large(bytes, most, &keyspace.name);
-    read_whole(head, body, most as usize, too_large).await
+    let max_bytes = keyspace.value_bytes_max;
+    let too_large = |bytes| errors::value_too_large(bytes, max_bytes, &keyspace.name);
+    read_body(head, body, max_bytes as usize, too_large).await
 }
 
 /// Reads a whole request body of at most `max_bytes` bytes.
-pub(super) async fn read_whole(
+pub(super) async fn read_body(
     head: &Parts,
     mut body: Body,
-    most: usize,
+    max_bytes: usize,
     too_large: impl Fn(usize) -> Failure,
 ) -> Result<Bytes, Failure> {
     let length = head.headers.get(CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
-    if let Some(length) = length.filter(|length| *length > most) {
+    if let Some(length) = length.filter(|length| *length > max_bytes) {
         return Err(too_large(length));
     }
     let mut value = BytesMut::with_capacity(length.unwrap_or(0));
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|status| match proto::error::detail(&status) {
             Some(refused) => Box::new(refused),
-            None => errors::argument("incomplete request body", status.message()),
+            None => errors::invalid_argument("incomplete request body", status.message()),
         })?;
         let Ok(data) = frame.into_data() else { continue };
-        if value.len() + data.len() > most {
+        if value.len() + data.len() > max_bytes {
             return Err(too_large(value.len() + data.len()));
         }
         value.extend_from_slice(&data);
@@ -359,8 +375,8 @@ pub(super) async fn read_whole(
 }
 
 async fn require_no_body(head: &Parts, body: Body, why: &str) -> Result<(), Failure> {
-    let refused = |_| errors::argument("a request body is not allowed", why);
-    read_whole(head, body, 0, refused).await.map(drop)
+    let refused = |_| errors::invalid_argument("a request body is not allowed", why);
+    read_body(head, body, 0, refused).await.map(drop)
 }
 
 /// Returns the precondition and the context of a put or a delete. `If-Match` and `If-None-Match`
@@ -375,13 +391,14 @@ fn condition(
     // Check access first, because the errors below and those from reading the value reveal keyspace
     // details.
     check_http(node, &head.extensions, Right::Write, keyspace)?;
-    let refused = |name: &str, why: &str| errors::argument(&format!("invalid {name} header"), why);
+    let refused =
+        |name: &str, why: &str| errors::invalid_argument(&format!("invalid {name} header"), why);
     match (&options.if_match, &options.if_none_match) {
         (Some(_), Some(_)) => Err(refused("If-Match", "it cannot be combined with If-None-Match")),
-        (None, Some(Tags::Any)) => Ok((OnlyIf::Absent, None)),
+        (None, Some(EntityTags::Any)) => Ok((OnlyIf::Absent, None)),
         (None, Some(_)) => Err(refused("If-None-Match", "a write supports only the value *")),
-        (Some(Tags::Any), None) => Ok((OnlyIf::Present, None)),
-        (Some(Tags::Contexts(contexts)), None) => match &contexts[..] {
+        (Some(EntityTags::Any), None) => Ok((OnlyIf::Present, None)),
+        (Some(EntityTags::Contexts(contexts)), None) => match &contexts[..] {
             [] => Err(refused("If-Match", "it must be * or the ETag of an earlier response")),
             [only] => Ok((OnlyIf::Unchanged, Some(only.clone()))),
             several => {
@@ -414,39 +431,39 @@ pub(super) fn empty_context(node: &Node, keyspace: &str, key: &Bytes, is_delete:
     sealed().unwrap_or_default()
 }
 
-fn written(reply: WriteReply) -> Response<Body> {
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = StatusCode::NO_CONTENT;
-    add_context(&mut answer, &reply.context);
+fn write_response(reply: WriteReply) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    add_context(&mut response, &reply.context);
     if reply.revision > 0 {
-        answer.headers_mut().insert(REVISION, reply.revision.into());
+        response.headers_mut().insert(REVISION, reply.revision.into());
     }
     if reply.siblings > 1 {
-        answer.headers_mut().insert(VALUES, reply.siblings.into());
+        response.headers_mut().insert(VALUES, reply.siblings.into());
     }
-    answer
+    response
 }
 
-fn add_context(answer: &mut Response<Body>, context: &[u8]) {
+fn add_context(response: &mut Response<Body>, context: &[u8]) {
     let tag = Bytes::from(["\"", &context::to_text(context), "\""].concat());
     let text = tag.slice(1..tag.len() - 1);
     if let [Ok(text), Ok(tag)] = [text, tag].map(HeaderValue::from_maybe_shared) {
-        answer.headers_mut().insert(CONTEXT, text);
-        answer.headers_mut().insert(ETAG, tag);
+        response.headers_mut().insert(CONTEXT, text);
+        response.headers_mut().insert(ETAG, tag);
     }
 }
 
 /// Builds a response whose body may be large. The body counts against the client memory budget, and
 /// the request is rejected if it does not fit.
-pub(super) fn bytes(bytes: Bytes, kind: &'static str, is_head: bool) -> Response<Body> {
+pub(super) fn bytes_response(bytes: Bytes, kind: &'static str, is_head: bool) -> Response<Body> {
     let length = bytes.len();
     let body = if is_head { Bytes::new() } else { bytes };
-    let held = AnswerBytes(body.len());
-    let mut answer = Response::new(Body::new(Full::new(body)));
-    answer.extensions_mut().insert(held);
-    let headers = answer.headers_mut();
+    let held = ResponseBytes(body.len());
+    let mut response = Response::new(Body::new(Full::new(body)));
+    response.extensions_mut().insert(held);
+    let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, length.into());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+    response
 }

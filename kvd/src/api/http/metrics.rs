@@ -4,8 +4,8 @@ use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
 use kvd_maintenance::admin::view::cluster_view;
-use kvd_net::stats::requests::{Kind, Tally};
-use kvd_runtime::metrics::Latencies;
+use kvd_net::stats::requests::{OutcomeStats, RequestKind};
+use kvd_runtime::metrics::LatencyHistogram;
 use kvd_runtime::{clock, panics, platform};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -26,10 +26,10 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 /// Exponents of the exported histogram bucket bounds, which are powers of two from 128 µs to 34 s.
 const EXPONENTS: std::ops::RangeInclusive<u32> = 7..=25;
 
-type Written = fmt::Result;
+type EncodeResult = fmt::Result;
 
 /// Renders the current values of all metrics in the OpenMetrics text format.
-pub(super) fn text(daemon: &Arc<Daemon>) -> String {
+pub(super) fn render(daemon: &Arc<Daemon>) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Metrics(Arc::clone(daemon))));
     let mut text = String::new();
@@ -47,148 +47,197 @@ impl fmt::Debug for Metrics {
 }
 
 impl Collector for Metrics {
-    fn encode(&self, encoder: DescriptorEncoder) -> Written {
-        let mut page = Page(encoder);
-        self.requests(&mut page)?;
-        self.store(&mut page)?;
-        self.cluster(&mut page)?;
-        process(&mut page)
+    fn encode(&self, encoder: DescriptorEncoder) -> EncodeResult {
+        let mut writer = MetricWriter(encoder);
+        self.encode_requests(&mut writer)?;
+        self.encode_storage(&mut writer)?;
+        self.encode_cluster(&mut writer)?;
+        encode_process(&mut writer)
     }
 }
 
 impl Metrics {
-    fn requests(&self, page: &mut Page<'_>) -> Written {
+    fn encode_requests(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
         let stats = &node.stats;
         let all = stats.requests.all();
-        let tallies: Vec<(&str, Kind, &Tally)> = all
+        let tallies: Vec<(&str, RequestKind, &OutcomeStats)> = all
             .iter()
             .flat_map(|(keyspace, tallies)| {
-                Kind::ALL
+                RequestKind::ALL
                     .into_iter()
                     .zip(&**tallies)
                     .map(|(kind, it)| (keyspace.as_str(), kind, it))
             })
             .collect();
-        let ended = tallies.iter().flat_map(|(keyspace, kind, tally)| {
+        let outcomes = tallies.iter().flat_map(|(keyspace, kind, tally)| {
             tally.outcomes().map(move |(error, count)| {
                 let code = error.map_or("OK", code_name);
                 ([("keyspace", *keyspace), ("kind", kind.name()), ("code", code)], count)
             })
         });
-        page.counters("kvd_requests", "Client requests by keyspace, kind and result code", ended)?;
-        let took =
-            tallies.iter().filter(|(_, _, tally)| tally.took.dense().iter().any(|it| *it > 0));
-        let took = took.map(|(keyspace, kind, tally)| {
-            ([("keyspace", *keyspace), ("kind", kind.name())], &tally.took)
+        writer.counters(
+            "kvd_requests",
+            "Client requests by keyspace, kind and result code",
+            outcomes,
+        )?;
+        let latencies = tallies
+            .iter()
+            .filter(|(_, _, tally)| tally.latency.bucket_counts().iter().any(|it| *it > 0));
+        let latencies = latencies.map(|(keyspace, kind, tally)| {
+            ([("keyspace", *keyspace), ("kind", kind.name())], &tally.latency)
         });
         let help = "Latency of successful client requests";
-        page.histograms("kvd_request_duration_seconds", help, took)?;
-        page.counter(
+        writer.histograms("kvd_request_duration_seconds", help, latencies)?;
+        writer.counter(
             "kvd_requests_refused",
             "Client requests rejected before being read because the node was overloaded or drained",
             stats.refused.get(),
         )?;
         let help = "Panics in request handling that did not stop the node";
-        page.counter("kvd_request_panics", help, panics::contained())?;
-        let under_way = f64::from(node.intake.under_way());
-        page.gauge("kvd_requests_under_way", "Client requests currently in flight", under_way)?;
-        let ready = f64::from(u8::from(health::serves(node).is_ok()));
-        page.gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
-        page.counter(
+        writer.counter("kvd_request_panics", help, panics::contained_count())?;
+        let in_flight = f64::from(node.admission.in_flight());
+        writer.gauge("kvd_requests_under_way", "Client requests currently in flight", in_flight)?;
+        let ready = f64::from(u8::from(health::check_ready(node).is_ok()));
+        writer.gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
+        writer.counter(
             "kvd_read_repairs",
             "Read repairs sent to stale replicas",
             stats.read_repairs.get(),
         )?;
-        page.counter(
+        writer.counter(
             "kvd_gets_with_several_values",
             "Gets that returned multiple siblings",
             stats.siblings_seen.get(),
         )
     }
 
-    fn store(&self, page: &mut Page<'_>) -> Written {
+    fn encode_storage(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let store = &self.0.node.store;
-        let (facts, room, activity) = (store.facts(), store.room(), store.activity());
-        page.gauge("kvd_records", "Records stored, tombstones included", facts.keys as f64)?;
-        page.gauge("kvd_data_bytes", "Disk space used by the node's data files", facts.data_bytes as f64)?;
-        page.gauge("kvd_disk_bytes", "Capacity of the data disk", room.usable_bytes() as f64)?;
-        page.gauge("kvd_disk_free_bytes", "Free space on the data disk", room.free_bytes as f64)?;
-        let is_full = f64::from(u8::from(self.0.node.intake.is_disk_full()));
-        page.gauge("kvd_disk_full", "Whether puts are rejected because the disk is full", is_full)?;
-        page.counter("kvd_damaged_records", "Corrupt records detected", facts.bad_records)?;
-        page.counter("kvd_log_writes", "Writes appended to the write-ahead log", activity.writes.get())?;
-        page.histograms(
+        let (facts, space, activity) = (store.stats(), store.disk_space(), store.metrics());
+        writer.gauge("kvd_records", "Records stored, tombstones included", facts.keys as f64)?;
+        writer.gauge(
+            "kvd_data_bytes",
+            "Disk space used by the node's data files",
+            facts.data_bytes as f64,
+        )?;
+        writer.gauge("kvd_disk_bytes", "Capacity of the data disk", space.usable_bytes() as f64)?;
+        writer.gauge(
+            "kvd_disk_free_bytes",
+            "Free space on the data disk",
+            space.free_bytes as f64,
+        )?;
+        let is_full = f64::from(u8::from(self.0.node.admission.is_disk_full()));
+        writer.gauge(
+            "kvd_disk_full",
+            "Whether puts are rejected because the disk is full",
+            is_full,
+        )?;
+        writer.counter("kvd_damaged_records", "Corrupt records detected", facts.bad_records)?;
+        writer.counter(
+            "kvd_log_writes",
+            "Writes appended to the write-ahead log",
+            activity.writes.get(),
+        )?;
+        writer.histograms(
             "kvd_log_group_duration_seconds",
             "Time to write and sync one commit group to the write-ahead log",
             [([("disk", "log")], &activity.log)],
         )?;
-        page.histograms(
+        writer.histograms(
             "kvd_checkpoint_duration_seconds",
             "Time to flush a memtable to the database",
             [([("disk", "database")], &activity.checkpoints)],
         )?;
-        let gc = self.0.gc.here(GcCall::default());
-        page.gauge("kvd_tombstones", "Tombstones stored on this node", gc.tombstones as f64)?;
-        page.counter("kvd_tombstones_removed", "Tombstones collected for keys that this node is responsible for", gc.reaped)
+        let gc = self.0.gc.handle_local(GcCall::default());
+        writer.gauge("kvd_tombstones", "Tombstones stored on this node", gc.tombstones as f64)?;
+        writer.counter(
+            "kvd_tombstones_removed",
+            "Tombstones collected for keys that this node is responsible for",
+            gc.reaped,
+        )
     }
 
-    fn cluster(&self, page: &mut Page<'_>) -> Written {
+    fn encode_cluster(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
         let Ok(cluster) = node.cluster() else { return Ok(()) };
         let view = cluster_view(node, u64::MAX);
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
         let help = "Cluster health as seen by this node: 1 healthy, 2 degraded, 3 critical";
-        page.gauge("kvd_cluster_level", help, f64::from(level as i32))?;
+        writer.gauge("kvd_cluster_level", help, f64::from(level as i32))?;
         let depth = view.layout.as_ref().map_or(0, |layout| layout.depth);
-        page.gauge("kvd_ring_version", "Version of the newest layout known to this node", depth as f64)?;
+        writer.gauge(
+            "kvd_ring_version",
+            "Version of the newest layout known to this node",
+            depth as f64,
+        )?;
         let is_settled = f64::from(u8::from(cluster.history.is_settled()));
-        page.gauge("kvd_ring_settled", "Whether the layout is settled, with no rebalancing pending", is_settled)?;
+        writer.gauge(
+            "kvd_ring_settled",
+            "Whether the layout is settled, with no rebalancing pending",
+            is_settled,
+        )?;
         let (me, others): (Vec<&NodeView>, Vec<_>) =
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
         let up = |it: &&NodeView| f64::from(u8::from(it.state() == NodeState::Up));
         let peers = others.iter().map(|it| ([("peer", it.name.as_str())], up(it)));
-        page.gauges("kvd_peer_up", "Whether this node considers the peer to be up", peers)?;
+        writer.gauges("kvd_peer_up", "Whether this node considers the peer to be up", peers)?;
         let trips = others.iter().filter(|it| it.latency_us > 0);
         let trips = trips.map(|it| ([("peer", it.name.as_str())], it.latency_us as f64 / 1e6));
-        page.gauges("kvd_peer_round_trip_seconds", "Recent round-trip time of requests to the peer", trips)?;
+        writer.gauges(
+            "kvd_peer_round_trip_seconds",
+            "Recent round-trip time of requests to the peer",
+            trips,
+        )?;
 
         let Some(me) = me.first() else { return Ok(()) };
         let stats = me.stats.clone().unwrap_or_default();
         let name =
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
-        kept_for_others(page, &stats, name)?;
+        encode_hints_and_repair(writer, &stats, name)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
-        page.gauge("kvd_moves_stuck", "Whether rebalancing on this node is stalled", is_stuck)?;
+        writer.gauge("kvd_moves_stuck", "Whether rebalancing on this node is stalled", is_stuck)?;
         let votes = f64::from(u8::from(!stats.lost_data));
-        page.gauge("kvd_has_vote", "Whether this node counts toward read quorums; 0 after data loss until it is in sync", votes)?;
+        writer.gauge(
+            "kvd_has_vote",
+            "Whether this node counts toward read quorums; 0 after data loss until it is in sync",
+            votes,
+        )?;
         // Omit the lag metrics while the lag is unknown, because 0 would mean that there is no lag.
         if let Some(lag) = me.lag.as_ref().filter(|lag| lag.unheard.is_empty()) {
             let behind = |since| clock::now_ms().saturating_sub(since) as f64 / 1e3;
             let seconds = if lag.since_ms == 0 { 0.0 } else { behind(lag.since_ms) };
-            page.gauge("kvd_lag_seconds", "Age of the oldest write that this node is known to be missing", seconds)?;
-            page.gauge("kvd_lag_keys", "Keys for which other nodes hold hints for this node", lag.keys as f64)?;
+            writer.gauge(
+                "kvd_lag_seconds",
+                "Age of the oldest write that this node is known to be missing",
+                seconds,
+            )?;
+            writer.gauge(
+                "kvd_lag_keys",
+                "Keys for which other nodes hold hints for this node",
+                lag.keys as f64,
+            )?;
         }
         if let Some(tls) = &node.security.tls {
-            let ends = tls.now().facts.not_after as f64;
+            let expires_at = tls.current().facts.not_after as f64;
             let help = "Expiry time of the node's TLS certificate, in Unix seconds";
-            page.gauge("kvd_certificate_expiry_timestamp_seconds", help, ends)?;
+            writer.gauge("kvd_certificate_expiry_timestamp_seconds", help, expires_at)?;
         }
         Ok(())
     }
 }
 
-fn kept_for_others(
-    page: &mut Page<'_>,
+fn encode_hints_and_repair(
+    writer: &mut MetricWriter<'_>,
     stats: &NodeStats,
     name: impl Fn(&[u8]) -> String,
-) -> Written {
+) -> EncodeResult {
     let hints: Vec<(String, u64, u64)> =
         stats.hints.iter().map(|it| (name(&it.target_uid), it.keys, it.bytes)).collect();
     let keys = hints.iter().map(|(peer, keys, _)| ([("peer", peer.as_str())], *keys as f64));
-    page.gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
+    writer.gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
     let bytes = hints.iter().map(|(peer, _, bytes)| ([("peer", peer.as_str())], *bytes as f64));
-    page.gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
+    writer.gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
     let checks: Vec<(String, u64, u64)> = stats
         .checks
         .iter()
@@ -197,33 +246,53 @@ fn kept_for_others(
         .collect();
     let ages = checks.iter().map(|(peer, ago, _)| ([("peer", peer.as_str())], *ago as f64 / 1e3));
     let help = "Time since anti-entropy last verified that this node and the peer are in sync";
-    page.gauges("kvd_compared_age_seconds", help, ages)?;
-    let unlike = checks.iter().map(|(peer, _, keys)| ([("peer", peer.as_str())], *keys as f64));
-    page.gauges("kvd_differing_keys", "Keys that the last anti-entropy round with the peer could not reconcile", unlike)
+    writer.gauges("kvd_compared_age_seconds", help, ages)?;
+    let differing = checks.iter().map(|(peer, _, keys)| ([("peer", peer.as_str())], *keys as f64));
+    writer.gauges(
+        "kvd_differing_keys",
+        "Keys that the last anti-entropy round with the peer could not reconcile",
+        differing,
+    )
 }
 
-fn process(page: &mut Page<'_>) -> Written {
+fn encode_process(writer: &mut MetricWriter<'_>) -> EncodeResult {
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1.0)];
-    page.gauges("kvd_build", "Build information in labels; the value is always 1", version)?;
+    writer.gauges("kvd_build", "Build information in labels; the value is always 1", version)?;
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks = runtime.num_alive_tasks() as f64;
-    page.gauge("kvd_runtime_tasks", "Live tasks in the async runtime that served this scrape", tasks)?;
-    page.counter("process_cpu_seconds", "Total CPU time used by the process", platform::cpu_time().as_secs_f64())?;
+    writer.gauge(
+        "kvd_runtime_tasks",
+        "Live tasks in the async runtime that served this scrape",
+        tasks,
+    )?;
+    writer.counter(
+        "process_cpu_seconds",
+        "Total CPU time used by the process",
+        platform::cpu_time().as_secs_f64(),
+    )?;
     if let Some(bytes) = platform::resident_bytes() {
-        page.gauge("process_resident_memory_bytes", "Resident memory size", bytes as f64)?;
+        writer.gauge("process_resident_memory_bytes", "Resident memory size", bytes as f64)?;
     }
     if let Some(files) = platform::open_files() {
-        page.gauge("process_open_fds", "Open file descriptors, including sockets", files as f64)?;
+        writer.gauge(
+            "process_open_fds",
+            "Open file descriptors, including sockets",
+            files as f64,
+        )?;
     }
-    let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    page.gauge("process_max_fds", "Maximum number of open file descriptors", most.unwrap_or(u64::MAX) as f64)
+    let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    writer.gauge(
+        "process_max_fds",
+        "Maximum number of open file descriptors",
+        max_files.unwrap_or(u64::MAX) as f64,
+    )
 }
 
 /// A helper that encodes metrics into the response.
-struct Page<'a>(DescriptorEncoder<'a>);
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
-impl Page<'_> {
-    fn gauge(&mut self, name: &str, help: &str, value: f64) -> Written {
+impl MetricWriter<'_> {
+    fn gauge(&mut self, name: &str, help: &str, value: f64) -> EncodeResult {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 
@@ -232,7 +301,7 @@ impl Page<'_> {
         name: &str,
         help: &str,
         values: impl IntoIterator<Item = (L, f64)>,
-    ) -> Written {
+    ) -> EncodeResult {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         values
             .into_iter()
@@ -244,7 +313,7 @@ impl Page<'_> {
         name: &str,
         help: &str,
         value: impl prometheus_client::encoding::EncodeCounterValue,
-    ) -> Written {
+    ) -> EncodeResult {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         metric.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     }
@@ -254,7 +323,7 @@ impl Page<'_> {
         name: &str,
         help: &str,
         values: impl IntoIterator<Item = (L, u64)>,
-    ) -> Written {
+    ) -> EncodeResult {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         values.into_iter().try_for_each(|(labels, value)| {
             let mut one = metric.encode_family(&labels)?;
@@ -266,15 +335,15 @@ impl Page<'_> {
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (L, &'l Latencies)>,
-    ) -> Written {
+        values: impl IntoIterator<Item = (L, &'l LatencyHistogram)>,
+    ) -> EncodeResult {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        values.into_iter().try_for_each(|(labels, took)| {
-            let buckets = buckets(&took.dense());
+        values.into_iter().try_for_each(|(labels, latencies)| {
+            let buckets = buckets(&latencies.bucket_counts());
             let count = buckets.iter().map(|(_, count)| count).sum();
             let none = None::<&HashMap<usize, Exemplar<NoLabelSet, f64>>>;
             let mut one = metric.encode_family(&labels)?;
-            one.encode_histogram(took.sum().as_secs_f64(), count, &buckets, none)
+            one.encode_histogram(latencies.sum().as_secs_f64(), count, &buckets, none)
         })
     }
 }
@@ -300,16 +369,16 @@ mod tests {
 
     #[test]
     fn a_latency_is_counted_below_the_next_power_of_two() {
-        let took = Latencies::default();
+        let latencies = LatencyHistogram::default();
         for micros in [0, 127, 128, 1_000, 33_000_000, 34_000_000, 90_000_000] {
-            took.add(Duration::from_micros(micros));
+            latencies.record(Duration::from_micros(micros));
         }
-        let buckets = buckets(&took.dense());
+        let buckets = buckets(&latencies.bucket_counts());
         let counted: Vec<(f64, u64)> =
             buckets.into_iter().filter(|(_, count)| *count > 0).collect();
         let expected =
             [(0.000_128, 2), (0.000_256, 1), (0.001_024, 1), (33.554_432, 1), (f64::MAX, 2)];
         assert_eq!(counted, expected);
-        assert_eq!(took.sum(), Duration::from_micros(157_001_255));
+        assert_eq!(latencies.sum(), Duration::from_micros(157_001_255));
     }
 }

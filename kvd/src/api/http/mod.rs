@@ -31,12 +31,12 @@ pub struct HttpLayer {
     /// The node that handles the requests.
     pub daemon: Arc<Daemon>,
     /// The endpoints that this port exposes.
-    pub serves: Serves,
+    pub endpoints: EndpointSet,
 }
 
 /// The set of endpoints that a port exposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Serves {
+pub enum EndpointSet {
     /// All endpoints, subject to access control.
     All,
     /// Only metrics and health probes, without access control.
@@ -71,78 +71,85 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if Protocol::of(&request) == Protocol::Grpc {
+        if Protocol::from_request(&request) == Protocol::Grpc {
             return Either::Left(self.grpc.call(request));
         }
         let http = self.http.clone();
-        Either::Right(Box::pin(async move { Ok(answer(&http, request).await) }))
+        Either::Right(Box::pin(async move { Ok(handle(&http, request).await) }))
     }
 }
 
-async fn answer(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
-    let HttpLayer { daemon, serves } = http;
-    let (path, serves_all) = (request.uri().path(), *serves == Serves::All);
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+async fn handle(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
+    let HttpLayer { daemon, endpoints: serves } = http;
+    let (path, serves_all) = (request.uri().path(), *serves == EndpointSet::All);
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if serves_all && path.starts_with(KV_PATH) {
-        let answered = kv::answer(daemon, request).await;
-        return answered.unwrap_or_else(|failure| {
-            Protocol::Http.refuse(&if reads { errors::of_a_read(failure) } else { failure })
+        let outcome = kv::handle(daemon, request).await;
+        return outcome.unwrap_or_else(|failure| {
+            Protocol::Http.error_response(&if is_read {
+                errors::into_read_failure(failure)
+            } else {
+                failure
+            })
         });
     }
     match path {
-        "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !reads => not_allowed("GET, HEAD"),
+        "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !is_read => {
+            method_not_allowed("GET, HEAD")
+        }
         // Liveness only means that the process is running and responding.
-        "/healthz" => text("text/plain", "ok\n"),
-        "/readyz" => match health::serves(&daemon.node) {
-            Ok(()) => text("text/plain", "ok\n"),
-            Err(why) => Protocol::Http.refuse(&errors::of_a_read(why)),
+        "/healthz" => text_response("text/plain", "ok\n"),
+        "/readyz" => match health::check_ready(&daemon.node) {
+            Ok(()) => text_response("text/plain", "ok\n"),
+            Err(why) => Protocol::Http.error_response(&errors::into_read_failure(why)),
         },
-        "/metrics" => match check(daemon, &request) {
-            Err(refused) if serves_all => Protocol::Http.refuse(&refused),
-            _ => text(metrics::CONTENT_TYPE, metrics::text(daemon)),
+        "/metrics" => match check_metrics_access(daemon, &request) {
+            Err(refused) if serves_all => Protocol::Http.error_response(&refused),
+            _ => text_response(metrics::CONTENT_TYPE, metrics::render(daemon)),
         },
-        "/openapi.json" if serves_all => text("application/json", OPENAPI),
+        "/openapi.json" if serves_all => text_response("application/json", OPENAPI),
         _ if serves_all && is_grpc_path(path) => match *request.method() {
             Method::POST => grpc_content_type_required(path),
-            _ => not_allowed("POST"),
+            _ => method_not_allowed("POST"),
         },
-        _ => not_found(&errors::argument(&format!("no endpoint at {path}"), PATHS)),
+        _ => not_found(&errors::invalid_argument(&format!("no endpoint at {path}"), PATHS)),
     }
 }
 
 /// Checks that the client may read metrics, which requires the same access as viewing cluster
 /// status.
-fn check(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
+fn check_metrics_access(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
     let name = session(request.extensions()).and_then(|session| session.name());
-    daemon.node.security.access.load().check_known(name)
+    daemon.node.security.access.load().check_status_access(name)
 }
 
-fn text(kind: &'static str, text: impl Into<String>) -> Response<Body> {
-    let mut answer = Response::new(Body::new(text.into()));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+fn text_response(kind: &'static str, text: impl Into<String>) -> Response<Body> {
+    let mut response = Response::new(Body::new(text.into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }
 
 fn not_found(failure: &Failure) -> Response<Body> {
-    let mut answer = Protocol::Http.refuse(failure);
-    *answer.status_mut() = StatusCode::NOT_FOUND;
-    answer
+    let mut response = Protocol::Http.error_response(failure);
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
 }
 
 fn grpc_content_type_required(path: &str) -> Response<Body> {
     let why = format!("{path} is a gRPC path and requires Content-Type: application/grpc");
-    let mut failure = errors::argument("unsupported content type", why);
+    let mut failure = errors::invalid_argument("unsupported content type", why);
     failure.advice = format!("use a gRPC client, or the HTTP API under {KV_PATH}");
-    let mut answer = Protocol::Http.refuse(&failure);
-    *answer.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-    answer
+    let mut response = Protocol::Http.error_response(&failure);
+    *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+    response
 }
 
-fn not_allowed(methods: &'static str) -> Response<Body> {
+fn method_not_allowed(methods: &'static str) -> Response<Body> {
     let why = format!("allowed methods: {methods}");
-    let mut answer = Protocol::Http.refuse(&errors::argument("method not allowed", why));
-    *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-    answer.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
-    answer
+    let mut response =
+        Protocol::Http.error_response(&errors::invalid_argument("method not allowed", why));
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
+    response
 }

@@ -18,19 +18,20 @@ pub(super) struct Target {
 
 impl Target {
     /// Parses a path. The key may contain slashes, either literal or percent-encoded.
-    pub(super) fn of(path: &str) -> Result<Self, Failure> {
+    pub(super) fn from_path(path: &str) -> Result<Self, Failure> {
         let (keyspace, key) = match path.split_once('/') {
             Some((keyspace, key)) => (keyspace, Some(key)),
             None => (path, None),
         };
-        let key = key.map(|key| decoded(key, "the key")).transpose()?.map(Bytes::from);
+        let key = key.map(|key| percent_decode(key, "the key")).transpose()?.map(Bytes::from);
         if keyspace.is_empty() {
             let why = "expected /v1/kv/KEYSPACE or /v1/kv/KEYSPACE/KEY";
-            return Err(errors::argument("missing keyspace in the path", why));
+            return Err(errors::invalid_argument("missing keyspace in the path", why));
         }
-        let keyspace = String::from_utf8(decoded(keyspace, "the keyspace")?);
-        let keyspace =
-            keyspace.map_err(|_| errors::argument("invalid keyspace name", "it must be valid UTF-8"))?;
+        let keyspace = String::from_utf8(percent_decode(keyspace, "the keyspace")?);
+        let keyspace = keyspace.map_err(|_| {
+            errors::invalid_argument("invalid keyspace name", "it must be valid UTF-8")
+        })?;
         Ok(Self { keyspace, key })
     }
 }
@@ -41,19 +42,25 @@ pub(super) struct Parameters(BTreeMap<String, Vec<u8>>);
 
 impl Parameters {
     /// Parses a query string, rejecting any parameter that is not in `known`.
-    pub(super) fn of(query: Option<&str>, known: &[&str]) -> Result<Self, Failure> {
+    pub(super) fn from_query(query: Option<&str>, known: &[&str]) -> Result<Self, Failure> {
         let mut found = BTreeMap::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = String::from_utf8_lossy(&decoded(name, "a parameter")?).into_owned();
+            let name = String::from_utf8_lossy(&percent_decode(name, "a parameter")?).into_owned();
             if !known.contains(&name.as_str()) {
                 let what = format!("unknown query parameter {name:?}");
-                return Err(errors::argument(&what, format!("the supported parameters are {}", known.join(", "))));
+                return Err(errors::invalid_argument(
+                    &what,
+                    format!("the supported parameters are {}", known.join(", ")),
+                ));
             }
             // HTML forms and most HTTP libraries encode a space as `+`.
-            let value = decoded(&value.replace('+', " "), &name)?;
+            let value = percent_decode(&value.replace('+', " "), &name)?;
             if found.insert(name.clone(), value).is_some() {
-                return Err(errors::argument(&format!("duplicate query parameter {name}"), ""));
+                return Err(errors::invalid_argument(
+                    &format!("duplicate query parameter {name}"),
+                    "",
+                ));
             }
         }
         Ok(Self(found))
@@ -66,12 +73,12 @@ impl Parameters {
 
     fn text(&self, name: &str) -> Result<Option<&str>, Failure> {
         let Some(bytes) = self.0.get(name) else { return Ok(None) };
-        str::from_utf8(bytes).map(Some).map_err(|_| not_allowed(name, "UTF-8"))
+        str::from_utf8(bytes).map(Some).map_err(|_| invalid_parameter(name, "UTF-8"))
     }
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
         let parsed = self.text(name)?.map(str::parse).transpose();
-        parsed.map_err(|_| not_allowed(name, "an integer within the supported range"))
+        parsed.map_err(|_| invalid_parameter(name, "an integer within the supported range"))
     }
 
     /// Parses a boolean parameter. A parameter without a value is true.
@@ -80,25 +87,28 @@ impl Parameters {
             None => Ok(None),
             Some("" | "true" | "1") => Ok(Some(true)),
             Some("false" | "0") => Ok(Some(false)),
-            Some(_) => Err(not_allowed(name, "true or false")),
+            Some(_) => Err(invalid_parameter(name, "true or false")),
         }
     }
 
     /// Returns the `timeout` parameter in milliseconds, or 0 if it is absent.
     pub(super) fn timeout_ms(&self) -> Result<u32, Failure> {
         let Some(text) = self.text("timeout")? else { return Ok(0) };
-        let wanted = || not_allowed("timeout", "a duration such as 500ms or 2s");
-        let ms = u32::try_from(duration::parse_ms(text).ok_or_else(wanted)?).unwrap_or(u32::MAX);
-        if ms == 0 { Err(wanted()) } else { Ok(ms) }
+        let expected = || invalid_parameter("timeout", "a duration such as 500ms or 2s");
+        let ms = u32::try_from(duration::parse_ms(text).ok_or_else(expected)?).unwrap_or(u32::MAX);
+        if ms == 0 { Err(expected()) } else { Ok(ms) }
     }
 }
 
-fn not_allowed(name: &str, wanted: &str) -> Failure {
-    errors::argument(&format!("invalid query parameter {name}"), format!("it must be {wanted}"))
+fn invalid_parameter(name: &str, expected: &str) -> Failure {
+    errors::invalid_argument(
+        &format!("invalid query parameter {name}"),
+        format!("it must be {expected}"),
+    )
 }
 
 /// Percent-decodes a URL component.
-fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
+fn percent_decode(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
@@ -108,9 +118,11 @@ fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
                 after
             }
             (b'%', _) => {
-                let why =
-                    "% must be followed by two hex digits; write a literal % as %25";
-                return Err(errors::argument(&format!("invalid percent-encoding in {what}"), why));
+                let why = "% must be followed by two hex digits; write a literal % as %25";
+                return Err(errors::invalid_argument(
+                    &format!("invalid percent-encoding in {what}"),
+                    why,
+                ));
             }
             (byte, after) => {
                 bytes.push(*byte);
@@ -127,8 +139,8 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_path_names_a_keyspace_and_a_key() {
-        let target = |path| Target::of(path).ok().map(|it| (it.keyspace, it.key));
+    fn path_is_split_into_keyspace_and_key() {
+        let target = |path| Target::from_path(path).ok().map(|it| (it.keyspace, it.key));
         let key = |key: &'static [u8]| Some(("ks".to_owned(), Some(Bytes::from_static(key))));
         assert_eq!(target("ks"), Some(("ks".into(), None)));
         assert_eq!(target("ks/a/b"), key(b"a/b"));
@@ -140,39 +152,39 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_understood_or_refused() {
+    fn valid_parameters_parse_and_invalid_ones_are_rejected() {
         const KNOWN: [&str; 4] = ["r", "timeout", "strict", "prefix"];
-        let of = |query| Parameters::of(Some(query), &KNOWN);
-        let all = of("r=2&timeout=500ms&strict&prefix=a+b%2B").unwrap();
+        let parse = |query| Parameters::from_query(Some(query), &KNOWN);
+        let all = parse("r=2&timeout=500ms&strict&prefix=a+b%2B").unwrap();
         assert_eq!(all.number::<u32>("r").unwrap(), Some(2));
         assert_eq!(all.timeout_ms().unwrap(), 500);
         assert_eq!(all.flag("strict").unwrap(), Some(true));
         assert_eq!(all.bytes("prefix"), "a b+");
-        assert_eq!(of("timeout=2s").unwrap().timeout_ms().unwrap(), 2000);
-        assert_eq!(of("timeout=1m30s").unwrap().timeout_ms().unwrap(), 90_000);
-        assert!(of("").unwrap().number::<u32>("r").unwrap().is_none());
+        assert_eq!(parse("timeout=2s").unwrap().timeout_ms().unwrap(), 2000);
+        assert_eq!(parse("timeout=1m30s").unwrap().timeout_ms().unwrap(), 90_000);
+        assert!(parse("").unwrap().number::<u32>("r").unwrap().is_none());
         for refused in ["R=2", "r=1&r=2", "prefix=%g0"] {
-            assert!(of(refused).is_err(), "{refused}");
+            assert!(parse(refused).is_err(), "{refused}");
         }
         for refused in ["timeout=", "timeout=5", "timeout=0s", "timeout=-1s", "timeout=1w"] {
-            assert!(of(refused).unwrap().timeout_ms().is_err(), "{refused}");
+            assert!(parse(refused).unwrap().timeout_ms().is_err(), "{refused}");
         }
-        assert!(of("r=-1").unwrap().number::<u32>("r").is_err());
-        assert!(of("strict=maybe").unwrap().flag("strict").is_err());
+        assert!(parse("r=-1").unwrap().number::<u32>("r").is_err());
+        assert!(parse("strict=maybe").unwrap().flag("strict").is_err());
     }
 
     proptest! {
         #[test]
-        fn any_key_comes_back_as_it_was_encoded(key: Vec<u8>) {
+        fn percent_encoded_key_round_trips(key: Vec<u8>) {
             let encoded: String = key.iter().map(|byte| format!("%{byte:02X}")).collect();
-            let target = Target::of(&format!("ks/{encoded}")).unwrap();
+            let target = Target::from_path(&format!("ks/{encoded}")).unwrap();
             prop_assert_eq!(target.key.unwrap(), key);
         }
 
         #[test]
-        fn any_text_is_taken_or_refused(text: String) {
-            let _ = Target::of(&text);
-            let _ = Parameters::of(Some(&text), &["r"]);
+        fn arbitrary_text_never_panics(text: String) {
+            let _ = Target::from_path(&text);
+            let _ = Parameters::from_query(Some(&text), &["r"]);
         }
     }
 }

@@ -2,11 +2,13 @@
 
 use crate::app::App;
 use crate::keymap::BINDINGS;
-use crate::state::{CHECKED, DISK_PERCENT, LAG, Level, SHARE, STATS_AGE_MAX};
+use crate::state::{
+    CHECKED_WARN_AGE, DISK_WARN_PERCENT, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity,
+};
 use crate::view::canvas::Canvas;
 use crate::view::number::percent;
 use crate::view::text::{put, shorten};
-use crate::view::theme::{Theme, sign};
+use crate::view::theme::{Theme, symbol};
 use crate::view::widgets::frame;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
@@ -16,7 +18,7 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
     let lines = lines(app);
     let framed = area.height >= 10 && area.width >= 30;
     let inside = if framed {
-        let band = [frame::Band::one(
+        let band = [frame::PaneRow::one(
             format!("kvtop {} help", env!("CARGO_PKG_VERSION")),
             area.height - 2,
         )];
@@ -34,42 +36,49 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
 
 fn lines(app: &App) -> Vec<String> {
     let mut lines = vec!["Keys".to_owned()];
-    lines.extend(BINDINGS.iter().map(|binding| format!("  {:<10} {}", binding.keys, binding.does)));
+    lines.extend(
+        BINDINGS.iter().map(|binding| format!("  {:<10} {}", binding.keys, binding.description)),
+    );
     lines.push("Symbols".into());
     lines.push(format!(
         "  {} ok   {} warning   {} critical   ? unknown (never shown as 0)",
-        sign(Level::Ok),
-        sign(Level::Warn),
-        sign(Level::Critical)
+        symbol(Severity::Ok),
+        symbol(Severity::Warn),
+        symbol(Severity::Critical)
     ));
     lines.push("  » in progress: the node is joining, leaving or transferring replicas".into());
-    lines.push("  - nothing to measure   52%? last known value   gap in a chart: no samples".into());
+    lines
+        .push("  - nothing to measure   52%? last known value   gap in a chart: no samples".into());
     lines.push("Columns and thresholds".into());
-    lines.push(format!("  dev      deviation from the node's fair share; {}", limits(SHARE)));
+    lines.push(format!(
+        "  dev      deviation from the node's fair share; {}",
+        format_thresholds(SHARE_THRESHOLDS)
+    ));
     lines.push(
-        "  stop?    safe to stop; \"no: 7\" means that 7 partitions would lose quorum"
-            .into(),
+        "  stop?    safe to stop; \"no: 7\" means that 7 partitions would lose quorum".into(),
     );
     lines.push(format!(
-        "  disk     disk usage; {} from {DISK_PERCENT}%, or when the node rejects writes",
-        sign(Level::Warn)
+        "  disk     disk usage; {} from {DISK_WARN_PERCENT}%, or when the node rejects writes",
+        symbol(Severity::Warn)
     ));
     lines.push(format!(
         "  lag      age of the oldest write known to be missing; {} from {} s, {} {} s",
-        sign(Level::Warn),
-        LAG.0 / 1000,
-        sign(Level::Critical),
-        LAG.1 / 1000
+        symbol(Severity::Warn),
+        LAG_THRESHOLDS.0 / 1000,
+        symbol(Severity::Critical),
+        LAG_THRESHOLDS.1 / 1000
     ));
     lines.push("           3m12s+ is a lower bound: other missing writes may be older".into());
     lines.push(format!(
         "  checked  time since last verified in sync (worst peer); {} from {} min",
-        sign(Level::Warn),
-        CHECKED / 60_000
+        symbol(Severity::Warn),
+        CHECKED_WARN_AGE / 60_000
     ));
     lines.push("  drain    change in missing keys per second, over the last 4 s".into());
     lines.push("  hints    writes that the node holds for replicas that missed them".into());
-    lines.push("  syncing  the node lost data and is excluded from read quorums until in sync".into());
+    lines.push(
+        "  syncing  the node lost data and is excluded from read quorums until in sync".into(),
+    );
     lines.push(
         "  old, now, new      share of all replicas in % before, during, after a change".into(),
     );
@@ -77,8 +86,7 @@ fn lines(app: &App) -> Vec<String> {
         "  switched, closed   partitions read from new replicas; old replicas released".into(),
     );
     lines.push("  rtt      round-trip time from the connected node".into());
-    lines
-        .push("  put/s    puts and deletes   p50, p99: over 10 s (per node: last sample)".into());
+    lines.push("  put/s    puts and deletes   p50, p99: over 10 s (per node: last sample)".into());
     lines.push(format!(
         "  rates    unknown if a node restarted or its counters are older than {} s",
         STATS_AGE_MAX / 1000
@@ -90,13 +98,13 @@ fn lines(app: &App) -> Vec<String> {
     lines
 }
 
-fn limits((warn, critical): (f64, f64)) -> String {
+fn format_thresholds((warn, critical): (f64, f64)) -> String {
     let whole = |ratio: f64| percent(ratio).replace(".0%", "%");
     format!(
         "{} from {}, {} from {}",
-        sign(Level::Warn),
+        symbol(Severity::Warn),
         whole(warn),
-        sign(Level::Critical),
+        symbol(Severity::Critical),
         whole(critical)
     )
 }

@@ -1,13 +1,13 @@
 //! The partitions that one node replicates, with their other replicas and live replica counts.
 
-use crate::state::{Level, Node, Ring};
+use crate::state::{Node, Ring, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{self, UNKNOWN, deviation};
 use crate::view::text::shorten;
-use crate::view::theme::{MOVING, Theme, sign};
+use crate::view::theme::{MOVING, Theme, symbol};
 use crate::view::widgets::cells::state;
-use crate::view::widgets::chrome::Said;
-use crate::view::widgets::table::{At, Column, List};
+use crate::view::widgets::chrome::TextLines;
+use crate::view::widgets::table::{Column, RenderContext, RowTable};
 use proto::v1::{Membership, MoveNode, NodeState};
 use ratatui_core::layout::Rect;
 use std::collections::BTreeMap;
@@ -15,97 +15,109 @@ use std::collections::BTreeMap;
 /// Maximum displayed length of a node name. Longer names would crowd out the other columns.
 pub(crate) const NAME_MAX: usize = 11;
 
-const PARTITIONS: [Column<Held>; 4] = [
-    Column { title: "part", rank: 0, least: 4, right: true, cell: |it, _| (it.part(), Level::Ok) },
+const PARTITIONS: [Column<PartitionRow>; 4] = [
+    Column {
+        title: "part",
+        rank: 0,
+        min_width: 4,
+        align_right: true,
+        cell: |it, _| (it.partition_label(), Severity::Ok),
+    },
     Column {
         title: "token range",
         rank: 2,
-        least: 13,
-        right: false,
-        cell: |it, _| (it.range.clone(), Level::Ok),
+        min_width: 13,
+        align_right: false,
+        cell: |it, _| (it.range.clone(), Severity::Ok),
     },
     Column {
         title: "replicas in order",
         rank: 1,
-        least: 17,
-        right: false,
-        cell: |it, _| (it.holders.clone(), Level::Ok),
+        min_width: 17,
+        align_right: false,
+        cell: |it, _| (it.holders.clone(), Severity::Ok),
     },
-    Column { title: "live", rank: 0, least: 5, right: false, cell: |it, _| it.live() },
+    Column {
+        title: "live",
+        rank: 0,
+        min_width: 5,
+        align_right: false,
+        cell: |it, _| it.live_cell(),
+    },
 ];
 
 /// Returns a summary of a node's state, replicas and share.
-pub(crate) fn facts(
+pub(crate) fn node_summary(
     node: &Node,
     ring: &Ring,
-    orders: &[Option<usize>],
-    at: &At<'_>,
+    positions: &[Option<usize>],
+    at: &RenderContext<'_>,
     room: usize,
-) -> Said {
+) -> TextLines {
     let (state, level) = state(node, at.now);
-    let seen = &node.seen;
+    let seen = &node.view;
     let name = shorten(&seen.name, 16);
-    let mut said = vec![(format!("{name}  zone {}   {state}", shorten(&seen.zone, 12)), level)];
-    if let Some(change) = at.cluster.change(&seen.name, at.shown) {
-        said.push((change_words(change, at), Level::Ok));
+    let mut summary = vec![(format!("{name}  zone {}   {state}", shorten(&seen.zone, 12)), level)];
+    if let Some(change) = at.cluster.share_change(&seen.name, at.local_now) {
+        summary.push((describe_change(change, at), Severity::Ok));
     }
     if let Some(slot) = ring.slot(&node.uid) {
         // The layout describes the placement after the current change.
-        let holds = if at.cluster.is_moving(node, at.shown) { "will hold" } else { "holds" };
-        said.push((format!("{holds:<10}{}", held_words(ring, orders)), Level::Ok));
+        let holds = if at.cluster.is_moving(node, at.local_now) { "will hold" } else { "holds" };
+        summary.push((format!("{holds:<10}{}", describe_positions(ring, positions)), Severity::Ok));
         let names = ring.shared_with(slot);
         let names: Vec<String> =
             names.iter().map(|(name, count)| format!("{name} {count}")).collect();
         if !names.is_empty() {
             let room = room.saturating_sub(10);
-            said.push((super::lag::listed("peers     ", &names, room), Level::Ok));
+            summary.push((super::lag::join_to_fit("peers     ", &names, room), Severity::Ok));
         }
     }
     let by = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
-    let (share, fair) = (share_of(seen.share_ratio, at), share_of(seen.fair_ratio, at));
+    let (share, fair) = (format_share(seen.share_ratio, at), format_share(seen.fair_ratio, at));
     let text = format!("share     {share}   fair {fair}   dev {by}");
-    said.push((text, node.share_level()));
-    said
+    summary.push((text, node.share_severity()));
+    summary
 }
 
-fn held_words(ring: &Ring, orders: &[Option<usize>]) -> String {
-    let held = orders.iter().flatten().count();
+fn describe_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
+    let held = positions.iter().flatten().count();
     let ordinal = |order: usize| match order {
         0 => "1st".to_owned(),
         1 => "2nd".to_owned(),
         2 => "3rd".to_owned(),
         order => format!("{}th", order + 1),
     };
-    let count = |order: usize| orders.iter().filter(|it| **it == Some(order)).count();
+    let count = |order: usize| positions.iter().filter(|it| **it == Some(order)).count();
     let by_order = (0..ring.n).map(|order| format!("{} {}", ordinal(order), count(order)));
     let by_order: Vec<String> = by_order.collect();
     format!("{held} of {}: {}", ring.partitions(), by_order.join("  "))
 }
 
 /// Formats a share change, such as `9.4% → 7.6% → 6.8%`, and the number of pending replicas.
-fn change_words(change: &MoveNode, at: &At<'_>) -> String {
+fn describe_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
     let waits = match change.waiting {
         0 => String::new(),
         waiting => format!("   {MOVING} {waiting} pending"),
     };
-    format!("change    {}{waits}", before_now_after(change, at))
+    format!("change    {}{waits}", format_share_change(change, at))
 }
 
 /// Formats a node's share before, during and after a change.
-pub(crate) fn before_now_after(change: &MoveNode, at: &At<'_>) -> String {
+pub(crate) fn format_share_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
-    shares.map(|share| share_of(share, at)).join(" → ")
+    shares.map(|share| format_share(share, at)).join(" → ")
 }
 
-pub(crate) fn share_of(ratio: f64, at: &At<'_>) -> String {
+pub(crate) fn format_share(ratio: f64, at: &RenderContext<'_>) -> String {
     number::share(ratio, at.cluster.nodes.len()) + "%"
 }
 
 /// Draws the table of a node's partitions, with their replicas and live replica counts.
-pub(crate) fn partitions(
+pub(crate) fn draw_partitions(
     node: &Node,
     ring: &Ring,
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
@@ -120,61 +132,63 @@ pub(crate) fn partitions(
     // The layout describes the placement after the current change. A joining node may have almost
     // no data yet, while the previous replicas still serve. Prefer the connected node's counts,
     // which cover the replicas that serve now.
-    let told = &at.cluster.view.live_copies;
-    let told = Some(told).filter(|told| told.len() == ring.partitions());
+    let live_counts = &at.cluster.view.live_copies;
+    let live_counts =
+        Some(live_counts).filter(|live_counts| live_counts.len() == ring.partitions());
     let holder = |slot: &usize| {
         let mark = match member(slot).map(Node::state) {
             Some(NodeState::Up) if joins(slot) => MOVING,
             Some(NodeState::Up) => "",
-            Some(NodeState::Down) => sign(Level::Critical),
+            Some(NodeState::Down) => symbol(Severity::Critical),
             _ => UNKNOWN,
         };
         format!("{:<5}", format!("{}{mark}", shorten(&ring.members[*slot].name, NAME_MAX)))
     };
-    let held = ring.orders(slot).into_iter().enumerate().filter(|(_, order)| order.is_some());
-    let mut rows: Vec<Held> = held
+    let held =
+        ring.replica_positions(slot).into_iter().enumerate().filter(|(_, order)| order.is_some());
+    let mut rows: Vec<PartitionRow> = held
         .map(|(partition, _)| {
-            let row = ring.row(partition);
-            let (first, last) = ring.range(partition);
-            Held {
+            let row = ring.replica_slots(partition);
+            let (first, last) = ring.token_range(partition);
+            PartitionRow {
                 partition,
                 range: format!("{first}… – {last}…"),
                 holders: row.iter().map(holder).collect::<Vec<_>>().join(" "),
-                live: told.map_or_else(
+                live: live_counts.map_or_else(
                     || row.iter().filter(is_up).count(),
-                    |told| usize::from(told[partition]).min(ring.n),
+                    |live_counts| usize::from(live_counts[partition]).min(ring.n),
                 ),
-                copies: ring.n,
+                replicas: ring.n,
             }
         })
         .collect();
     proto::sort::by_key(&mut rows, |held| (held.live, held.partition));
-    List { rows: &rows, from: 0, chosen: None, what: "partitions", columns: &PARTITIONS }
+    RowTable { rows: &rows, from: 0, selected: None, noun: "partitions", columns: &PARTITIONS }
         .draw(at, theme, area, buf);
 }
 
 /// A row in the table of a node's partitions.
-struct Held {
+struct PartitionRow {
     partition: usize,
     range: String,
     holders: String,
     live: usize,
-    copies: usize,
+    replicas: usize,
 }
 
-impl Held {
-    fn part(&self) -> String {
+impl PartitionRow {
+    fn partition_label(&self) -> String {
         self.partition.to_string()
     }
 
-    fn live(&self) -> (String, Level) {
+    fn live_cell(&self) -> (String, Severity) {
         // Quorums differ between keyspaces, so only zero live replicas is critical for all of them.
         let level = match self.live {
-            0 => Level::Critical,
-            live if live < self.copies => Level::Warn,
-            _ => Level::Ok,
+            0 => Severity::Critical,
+            live if live < self.replicas => Severity::Warn,
+            _ => Severity::Ok,
         };
-        let mark = if level == Level::Ok { "" } else { sign(level) };
-        (format!("{}/{} {mark}", self.live, self.copies), level)
+        let mark = if level == Severity::Ok { "" } else { symbol(level) };
+        (format!("{}/{} {mark}", self.live, self.replicas), level)
     }
 }

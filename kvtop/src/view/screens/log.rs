@@ -1,55 +1,61 @@
 //! The event log screen.
 
 use crate::app::App;
-use crate::event::Target;
-use crate::state::{Entry, Told};
+use crate::event::ClickTarget;
+use crate::state::{LogCoverage, LogEntry};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, clock, duration};
 use crate::view::text::put;
-use crate::view::theme::{Theme, sign};
-use crate::view::widgets::chrome::{self, Room, Said, boxes, outdated, top};
+use crate::view::theme::{Theme, symbol};
+use crate::view::widgets::chrome::{
+    self, SizeClass, TextLines, dim_if_stale, draw_panes, draw_top,
+};
 use crate::view::widgets::event_log;
-use crate::view::widgets::frame::Band;
-use crate::view::widgets::table::At;
+use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::table::RenderContext;
 use ratatui_core::layout::Rect;
 
 /// Draws the log view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let list = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        entries(app, at, theme, inside, buf);
+    let list = |at: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+        draw_entries(app, at, theme, inside, buf);
     };
-    match Room::of(area) {
-        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| last_words(app, at)),
-        Room::Brief => chrome::brief(app, theme, area, true, buf, list),
-        Room::Pane => chrome::pane(app, theme, area, &title(app), buf, list),
-        Room::Full => {
-            let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| tiny_lines(app, at)),
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, list),
+        SizeClass::Pane => chrome::draw_single_pane(app, theme, area, &title(app), buf, list),
+        SizeClass::Full => {
+            let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
                 return;
             };
-            let bands = [Band::one(title(app), body.height.saturating_sub(2))];
-            let inside = boxes(app, &bands, true, body, theme, buf);
-            entries(app, &At::of(app, cluster), theme, inside[0], buf);
-            outdated(app, body, buf);
+            let bands = [PaneRow::one(title(app), body.height.saturating_sub(2))];
+            let inside = draw_panes(app, &bands, true, body, theme, buf);
+            draw_entries(app, &RenderContext::new(app, cluster), theme, inside[0], buf);
+            dim_if_stale(app, body, buf);
         }
     }
 }
 
 fn title(app: &App) -> String {
-    let all = app.cluster().map_or(0, |cluster| cluster.log.newest().count());
-    let whose = whose(app);
+    let all = app.cluster().map_or(0, |cluster| cluster.log.newest_first().count());
+    let sources = event_sources(app);
     match app.filter.is_empty() {
-        true => format!("{all} events from {whose}; click one to jump to its time"),
+        true => format!("{all} events from {sources}; click one to jump to its time"),
         false => {
-            format!("{} of {all} events from {whose} matching /{}", app.events().len(), app.filter.text())
+            format!(
+                "{} of {all} events from {sources} matching /{}",
+                app.events().len(),
+                app.filter.text()
+            )
         }
     }
 }
 
 /// Describes which nodes the events come from. An older kvd reports only its own events.
-fn whose(app: &App) -> String {
+fn event_sources(app: &App) -> String {
     let Some(cluster) = app.cluster() else { return UNKNOWN.into() };
-    match cluster.log.told() {
-        Some(Told { heard: 1.., unheard }) => match unheard.as_slice() {
+    match cluster.log.coverage() {
+        Some(LogCoverage { responded: 1.., unresponsive: unheard }) => match unheard.as_slice() {
             [] => "all nodes".into(),
             [(one, _)] => format!("all nodes except {one}"),
             more => format!("all but {} nodes", more.len()),
@@ -58,25 +64,31 @@ fn whose(app: &App) -> String {
     }
 }
 
-fn last_words(app: &App, at: &At<'_>) -> Said {
-    let line = |entry: &&Entry| {
+fn tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
+    let line = |entry: &&LogEntry| {
         let age = duration(at.now.saturating_sub(entry.at_ms));
-        (format!("{age} {}", entry.text), entry.level)
+        (format!("{age} {}", entry.text), entry.severity)
     };
     app.events().iter().map(line).collect()
 }
 
 /// Draws as many entries as fit, starting at the scroll offset.
-fn entries(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_entries(
+    app: &App,
+    at: &RenderContext<'_>,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let events = app.events();
     if events.is_empty() {
         put(buf, area, area.x + 1, area.y, "no events", theme.dim());
     }
-    for (y, entry) in (area.y..area.bottom()).zip(events.iter().skip(app.events_from)) {
+    for (y, entry) in (area.y..area.bottom()).zip(events.iter().skip(app.log_scroll)) {
         let age = format!("{} ago", duration(at.now.saturating_sub(entry.at_ms)));
-        let (time, sign) = (clock(entry.at_ms), sign(entry.level));
+        let (time, sign) = (clock(entry.at_ms), symbol(entry.severity));
         let line = Rect { y, height: 1, ..area };
-        event_log::line(entry, &format!("{time}  {age:>10}  {sign}"), theme, line, buf);
-        buf.spot(Rect { y, height: 1, ..area }, Target::Moment(entry.at_ms));
+        event_log::draw_entry(entry, &format!("{time}  {age:>10}  {sign}"), theme, line, buf);
+        buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Time(entry.at_ms));
     }
 }

@@ -1,114 +1,132 @@
 //! The node screen: state, liveness as seen by peers, load, lag and events.
 
-use super::lag::{listed, sparks, waiting};
+use super::lag::{hint_lines, join_to_fit, sparkline_cell};
 use crate::app::App;
-use crate::state::{Cluster, Level, Millis, Node, STATS_AGE_MAX, live_elsewhere, thin_without};
+use crate::state::{
+    Cluster, Millis, Node, STATS_AGE_MAX, Severity, count_by_other_live_replicas,
+    partitions_below_quorum_without,
+};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, bytes, clock, count, duration, latency, percent, rate};
 use crate::view::text::{below, put, shorten, width, wrap};
-use crate::view::theme::{Theme, sign};
-use crate::view::widgets::cells::{checked, kept, lag_cell, state};
-use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
-use crate::view::widgets::frame::Band;
-use crate::view::widgets::table::At;
+use crate::view::theme::{Theme, symbol};
+use crate::view::widgets::cells::{checked_cell, hint_count, lag_cell, state};
+use crate::view::widgets::chrome::{
+    self, SizeClass, TextLines, dim_if_stale, draw_lines, draw_panes, draw_top,
+};
+use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::table::RenderContext;
 use crate::view::widgets::trends::Trends;
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
 /// Height of each row of panes, in lines.
-const PANES: u16 = 5;
+const PANE_HEIGHT: u16 = 5;
 
 /// The minimum width for showing charts, and the number of log lines kept when they are shown.
-const CHARTS_WIDTH: u16 = 100;
-const EVENTS: u16 = 4;
+const CHARTS_WIDTH_MIN: u16 = 100;
+const LOG_LINES_MIN: u16 = 4;
 
 /// Draws the selected node.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let node = app.node();
-    let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.seen.name));
-    match Room::of(area) {
-        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| {
-            node.map(|node| glance(node, at, area.width)).unwrap_or_default()
+    let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.view.name));
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| {
+            node.map(|node| tiny_lines(node, at, area.width)).unwrap_or_default()
         }),
-        Room::Brief => chrome::brief(app, theme, area, false, buf, |at, rest, buf| {
-            let said = node.map(|node| {
-                let stopped = if_stopped(node, at, rest.width);
-                [title_line(node, rest.width), whole(node, at.now), stopped, facts(node, at)]
-                    .concat()
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, false, buf, |at, rest, buf| {
+            let text_lines = node.map(|node| {
+                let stopped = stop_impact_lines(node, at, rest.width);
+                [
+                    title_line(node, rest.width),
+                    state_line(node, at.now),
+                    stopped,
+                    key_figures(node, at),
+                ]
+                .concat()
             });
             // A column to the left, as inside a box.
             let wide = Rect { x: rest.x.saturating_sub(1), width: rest.width + 2, ..rest };
             let wide = wide.intersection(Rect { width: rest.width, ..rest });
-            lines(&said.unwrap_or_default(), theme, wide, buf);
+            draw_lines(&text_lines.unwrap_or_default(), theme, wide, buf);
         }),
-        Room::Pane => chrome::pane(app, theme, area, &title, buf, |at, inside, buf| {
-            let said = node.map(|node| {
-                let seen_by = seen_by(node, inside.width);
-                let stopped = if_stopped(node, at, inside.width);
-                let log = timeline(at.cluster, node);
-                [whole(node, at.now), stopped, facts(node, at), seen_by, log].concat()
-            });
-            lines(&said.unwrap_or_default(), theme, inside, buf);
-        }),
-        Room::Full => standard(app, theme, area, buf),
+        SizeClass::Pane => {
+            chrome::draw_single_pane(app, theme, area, &title, buf, |at, inside, buf| {
+                let text_lines = node.map(|node| {
+                    let seen_by = peer_state_lines(node, inside.width);
+                    let stopped = stop_impact_lines(node, at, inside.width);
+                    let log = event_lines(at.cluster, node);
+                    [state_line(node, at.now), stopped, key_figures(node, at), seen_by, log]
+                        .concat()
+                });
+                draw_lines(&text_lines.unwrap_or_default(), theme, inside, buf);
+            })
+        }
+        SizeClass::Full => draw_full(app, theme, area, buf),
     }
 }
 
 /// Returns one line for the node's state and one for its lag.
-fn glance(node: &Node, at: &At<'_>, area_width: u16) -> Said {
+fn tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
     let (state, level) = state(node, at.now);
     let (lag, lag_level) = lag_cell(node.lag(), at.now);
-    let said = [(format!("{} {state}", node.seen.name), level), (format!("lag {lag}"), lag_level)];
-    said.map(|(text, level)| (shorten(&text, usize::from(area_width)), level)).into()
+    let text_lines =
+        [(format!("{} {state}", node.view.name), level), (format!("lag {lag}"), lag_level)];
+    text_lines.map(|(text, level)| (shorten(&text, usize::from(area_width)), level)).into()
 }
 
-fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
+fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
         return;
     };
     let Some(node) = app.node() else { return };
-    let now = cluster.viewpoint_now(app.shown_now());
+    let now = cluster.connected_node_time(app.displayed_time());
     let mut rest = body;
-    let at = At::of(app, cluster);
-    let said = [title_line(node, body.width), whole(node, now), if_stopped(node, &at, body.width)];
-    for (text, level) in said.concat() {
+    let at = RenderContext::new(app, cluster);
+    let text_lines = [
+        title_line(node, body.width),
+        state_line(node, now),
+        stop_impact_lines(node, &at, body.width),
+    ];
+    for (text, level) in text_lines.concat() {
         let room = usize::from(rest.width);
-        let style = if level == Level::Ok { Style::new() } else { theme.level(level) };
+        let style = if level == Severity::Ok { Style::new() } else { theme.severity_style(level) };
         put(buf, rest, rest.x, rest.y, &shorten(&text, room), style);
         rest = below(rest, 1);
     }
-    let copies = copies(app, cluster, node);
-    let free = rest.height.saturating_sub(4 + PANES);
-    let below_panes = PANES.max(copies.len().min(8) as u16).min(free);
+    let copies = other_replica_counts(app, cluster, node);
+    let free = rest.height.saturating_sub(4 + PANE_HEIGHT);
+    let below_panes = PANE_HEIGHT.max(copies.len().min(8) as u16).min(free);
     let events = free - below_panes;
     // Charts use the space that remains after reserving a few lines for the log.
-    let trends = Trends::of_node(app, cluster, node);
-    let charts = match rest.width >= CHARTS_WIDTH {
-        true => trends.bands(rest.width, events.saturating_sub(EVENTS)),
+    let trends = Trends::for_node(app, cluster, node);
+    let charts = match rest.width >= CHARTS_WIDTH_MIN {
+        true => trends.pane_rows(rest.width, events.saturating_sub(LOG_LINES_MIN)),
         false => Vec::new(),
     };
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let mut bands = vec![
-        Band::two("State as seen by peers", load_title(node, now), PANES),
-        Band::two(copies_title(node), "Lag", below_panes),
+        PaneRow::two("State as seen by peers", load_title(node, now), PANE_HEIGHT),
+        PaneRow::two(replicas_title(node), "Lag", below_panes),
     ];
     bands.extend(charts);
-    bands.push(Band::one(format!("Events that mention {}", node.seen.name), events - taken));
-    let inside = boxes(app, &bands, true, rest, theme, buf);
-    lines(&seen_by(node, inside[0].width), theme, inside[0], buf);
-    lines(&load(node, now), theme, inside[1], buf);
-    draw_copies(&copies, theme, inside[2], buf);
-    lines(&lag(node, &at, inside[3].width), theme, inside[3], buf);
+    bands.push(PaneRow::one(format!("Events that mention {}", node.view.name), events - taken));
+    let inside = draw_panes(app, &bands, true, rest, theme, buf);
+    draw_lines(&peer_state_lines(node, inside[0].width), theme, inside[0], buf);
+    draw_lines(&load_lines(node, now), theme, inside[1], buf);
+    draw_replica_counts(&copies, theme, inside[2], buf);
+    draw_lines(&lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
     let last = inside.len() - 1;
     trends.draw(theme, &inside[4..last], buf);
-    lines(&timeline(cluster, node), theme, inside[last], buf);
-    outdated(app, body, buf);
+    draw_lines(&event_lines(cluster, node), theme, inside[last], buf);
+    dim_if_stale(app, body, buf);
 }
 
 /// Returns the node's name, followed by as many identifying details as fit.
-fn title_line(node: &Node, room: u16) -> Said {
-    let seen = &node.seen;
+fn title_line(node: &Node, room: u16) -> TextLines {
+    let seen = &node.view;
     let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
     let parts = [
         seen.address.clone(),
@@ -123,43 +141,45 @@ fn title_line(node: &Node, room: u16) -> Said {
             text = text + "   " + part;
         }
     }
-    vec![(text, Level::Ok)]
+    vec![(text, Severity::Ok)]
 }
 
 /// Describes the node's state, its duration and cause, and whether the node is excluded from read
 /// quorums.
-fn whole(node: &Node, now: Millis) -> Said {
+fn state_line(node: &Node, now: Millis) -> TextLines {
     let (text, level) = state(node, now);
     let since = match node.state() {
-        NodeState::Up => duration(now.saturating_sub(node.seen.since_ms)),
-        _ => clock(node.seen.since_ms),
+        NodeState::Up => duration(now.saturating_sub(node.view.since_ms)),
+        _ => clock(node.view.since_ms),
     };
     let text = match node.state() {
-        NodeState::Up if node.lost_data() => {
-            let sign = sign(level);
+        NodeState::Up if node.has_lost_data() => {
+            let sign = symbol(level);
             format!("{sign} up for {since}; lost data, excluded from read quorums until in sync")
         }
-        NodeState::Up if !node.is_passing() && !node.seen.draining => format!("{text} for {since}"),
+        NodeState::Up if !node.is_joining_or_leaving() && !node.view.draining => {
+            format!("{text} for {since}")
+        }
         NodeState::Up => format!("{text}; up for {since}"),
         NodeState::Down | NodeState::Suspect => format!("{text} since {since}"),
         NodeState::Unknown | NodeState::Unspecified => text,
     };
-    let why = if node.seen.why.is_empty() { "" } else { "   " };
-    vec![(format!("{text}{why}{}", node.seen.why), level)]
+    let why = if node.view.why.is_empty() { "" } else { "   " };
+    vec![(format!("{text}{why}{}", node.view.why), level)]
 }
 
 /// Describes the effect on requests of stopping the node.
-fn if_stopped(node: &Node, at: &At<'_>, room: u16) -> Said {
+fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLines {
     let room = usize::from(room).saturating_sub(2);
-    let Some(safety) = at.cluster.safety(&node.seen.name, at.shown) else {
-        return vec![("safe to stop?  ? waiting for data".into(), Level::Unknown)];
+    let Some(safety) = at.cluster.safety(&node.view.name, at.local_now) else {
+        return vec![("safe to stop?  ? waiting for data".into(), Severity::Unknown)];
     };
     if safety.down {
         return Vec::new(); // The health summary already describes the impact.
     }
     if safety.safe {
         let text = "safe to stop?  yes, quorums are kept";
-        return vec![(shorten(text, room), Level::Ok)];
+        return vec![(shorten(text, room), Severity::Ok)];
     }
     let count = match safety.partitions {
         1 => "1 partition".to_owned(),
@@ -167,63 +187,65 @@ fn if_stopped(node: &Node, at: &At<'_>, room: u16) -> Said {
     };
     let text = format!(
         "safe to stop?  {} no, {count} would fall below R or W in {}",
-        sign(Level::Warn),
+        symbol(Severity::Warn),
         safety.keyspaces.join(" ")
     );
-    let mut said = vec![(shorten(&text, room), Level::Warn)];
-    let thin = thin_partitions(node, at);
-    if !thin.is_empty() {
-        said.push((listed("   partitions  ", &thin, room), Level::Ok));
+    let mut text_lines = vec![(shorten(&text, room), Severity::Warn)];
+    let at_risk = partitions_at_risk(node, at);
+    if !at_risk.is_empty() {
+        text_lines.push((join_to_fit("   partitions  ", &at_risk, room), Severity::Ok));
     }
-    said
+    text_lines
 }
 
 /// Returns the partitions of the keyspace "default" that would lose quorum without the node. Empty
 /// if the replica status is not available.
-fn thin_partitions(node: &Node, at: &At<'_>) -> Vec<String> {
+fn partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
     let quorum = at.cluster.quorum();
-    let told = at.cluster.partitions(at.shown).zip(quorum);
-    let thin = told.map(|(reply, quorum)| thin_without(reply, &node.seen.name, quorum));
-    thin.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
+    let reply_data = at.cluster.partitions(at.local_now).zip(quorum);
+    let at_risk = reply_data
+        .map(|(reply, quorum)| partitions_below_quorum_without(reply, &node.view.name, quorum));
+    at_risk.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
 }
 
 /// Returns the node's key figures, one per line, for terminals that are too small for panes.
-fn facts(node: &Node, at: &At<'_>) -> Said {
+fn key_figures(node: &Node, at: &RenderContext<'_>) -> TextLines {
     let now = at.now;
-    let ((lag, level), (checked, checked_level)) = (lag_cell(node.lag(), now), checked(node, at));
-    let keys = node.seen.lag.as_ref().filter(|lag| lag.keys > 0);
+    let ((lag, level), (checked, checked_level)) =
+        (lag_cell(node.lag(), now), checked_cell(node, at));
+    let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
-    let copies = format!("replicas {}, share {}", node.seen.copies, percent(node.seen.share_ratio));
-    let mut said = vec![
+    let copies = format!("replicas {}, share {}", node.view.copies, percent(node.view.share_ratio));
+    let mut text_lines = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
-        (format!("checked  {checked}{}", ago(&checked)), checked_level),
-        (copies, Level::Ok),
+        (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
+        (copies, Severity::Ok),
     ];
-    said.extend(load(node, now));
-    said
+    text_lines.extend(load_lines(node, now));
+    text_lines
 }
 
-fn ago(age: &str) -> &'static str {
+fn ago_suffix(age: &str) -> &'static str {
     if age == UNKNOWN { "" } else { " ago" }
 }
 
 /// Lists the node's peers, grouped by the state in which they see it.
-fn seen_by(node: &Node, area_width: u16) -> Said {
-    if node.seen.seen_by.is_empty() {
-        return vec![("(no reports)".into(), Level::Unknown)];
+fn peer_state_lines(node: &Node, area_width: u16) -> TextLines {
+    if node.view.seen_by.is_empty() {
+        return vec![("(no reports)".into(), Severity::Unknown)];
     }
     let words = [
-        (NodeState::Down, "down", Level::Critical),
-        (NodeState::Suspect, "suspect", Level::Warn),
-        (NodeState::Up, "up", Level::Ok),
-        (NodeState::Unknown, "unknown", Level::Unknown),
+        (NodeState::Down, "down", Severity::Critical),
+        (NodeState::Suspect, "suspect", Severity::Warn),
+        (NodeState::Up, "up", Severity::Ok),
+        (NodeState::Unknown, "unknown", Severity::Unknown),
     ];
     let room = usize::from(area_width).saturating_sub(2);
-    let mut said = Vec::new();
+    let mut text_lines = Vec::new();
     for (state, word, level) in words {
-        let of = node.seen.seen_by.iter().filter(|seen| seen.state() == state);
+        let of = node.view.seen_by.iter().filter(|seen| seen.state() == state);
         let names: Vec<String> = of.map(|seen| seen.node.clone()).collect();
-        let mark = if level == Level::Ok { "" } else { sign(level) };
+        let mark = if level == Severity::Ok { "" } else { symbol(level) };
         let label = format!("{word} {mark}");
         let gap = " ".repeat(10_usize.saturating_sub(width(&label)));
         let text = match names[..] {
@@ -233,20 +255,20 @@ fn seen_by(node: &Node, area_width: u16) -> Said {
         let lines = wrap(&text, room.saturating_sub(10), 3);
         for (at, line) in lines.into_iter().enumerate() {
             let lead = if at == 0 { format!("{label}{gap}") } else { " ".repeat(10) };
-            said.push((lead + &line, level));
+            text_lines.push((lead + &line, level));
         }
     }
-    let unlinked = node.seen.seen_by.iter().filter(|seen| !seen.linked);
+    let unlinked = node.view.seen_by.iter().filter(|seen| !seen.linked);
     let unlinked: Vec<String> = unlinked.map(|seen| seen.node.clone()).collect();
     if !unlinked.is_empty() {
-        said.push((listed("no link   ", &unlinked, room), Level::Ok));
+        text_lines.push((join_to_fit("no link   ", &unlinked, room), Severity::Ok));
     }
-    said
+    text_lines
 }
 
 fn load_title(node: &Node, now: Millis) -> String {
-    let age = now.saturating_sub(node.seen.stats_at_ms);
-    match &node.seen.stats {
+    let age = now.saturating_sub(node.view.stats_at_ms);
+    match &node.view.stats {
         None => "Load: never reported".into(),
         Some(_) if age > STATS_AGE_MAX => format!("Load as of {} ago", duration(age)),
         Some(_) => "Load".into(),
@@ -255,61 +277,64 @@ fn load_title(node: &Node, now: Millis) -> String {
 
 /// Describes the node's load. Rates are either current or unknown, while sizes are the last
 /// reported values.
-fn load(node: &Node, now: Millis) -> Said {
-    let old = now.saturating_sub(node.seen.stats_at_ms) > STATS_AGE_MAX;
+fn load_lines(node: &Node, now: Millis) -> TextLines {
+    let old = now.saturating_sub(node.view.stats_at_ms) > STATS_AGE_MAX;
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
-    let mut said = match &node.load {
-        None => vec![("requests ?".to_owned(), Level::Unknown)],
+    let mut text_lines = match &node.load {
+        None => vec![("requests ?".to_owned(), Severity::Unknown)],
         Some(load) => {
             let rates = load.rates;
-            let failing = if rates.failures > 0.0 { Level::Warn } else { Level::Ok };
+            let failing = if rates.failures > 0.0 { Severity::Warn } else { Severity::Ok };
             let line = |what: &str, per_s: f64, micros| {
                 format!("{what}  {:>7}  p99 {:>6}", rate(per_s) + "/s", p99(micros))
             };
             let fails = format!("   fail {}/s", rate(rates.failures));
             vec![
-                (line("get", rates.gets, load.get_p99()), Level::Ok),
+                (line("get", rates.gets, load.get_p99()), Severity::Ok),
                 (line("put", rates.puts, load.put_p99()) + &fails, failing),
             ]
         }
     };
-    let Some(stats) = &node.seen.stats else { return said };
+    let Some(stats) = &node.view.stats else { return text_lines };
     let mark = if old { UNKNOWN } else { "" };
     if let Some(used) = node.disk_percent() {
         let free = bytes(stats.disk_free_bytes);
         let full = if stats.disk_full { ", rejecting writes" } else { "" };
         let text = format!("disk {used}%{mark}  {free} free{full}");
-        said.push((text, node.disk_level()));
+        text_lines.push((text, node.disk_severity()));
     }
     let (keys, data) = (count(stats.keys), bytes(stats.data_bytes));
-    said.push((format!("keys {keys}{mark}  data {data}{mark}"), Level::Ok));
+    text_lines.push((format!("keys {keys}{mark}  data {data}{mark}"), Severity::Ok));
     let bad = match stats.bad_records {
         0 => String::new(),
         bad => format!("  corrupt records {}", count(bad)),
     };
-    let level = if bad.is_empty() { Level::Ok } else { Level::Warn };
-    let ring = node.seen.layout.as_ref().map_or_else(|| UNKNOWN.into(), |it| it.depth.to_string());
-    let differs =
-        if node.ring_differs { format!(" {} differs", sign(Level::Warn)) } else { String::new() };
-    said.push((
-        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(kept(stats))),
+    let level = if bad.is_empty() { Severity::Ok } else { Severity::Warn };
+    let ring = node.view.layout.as_ref().map_or_else(|| UNKNOWN.into(), |it| it.depth.to_string());
+    let differs = if node.ring_differs {
+        format!(" {} differs", symbol(Severity::Warn))
+    } else {
+        String::new()
+    };
+    text_lines.push((
+        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(hint_count(stats))),
         level,
     ));
-    said
+    text_lines
 }
 
-fn copies_title(node: &Node) -> String {
-    format!("Replicas: {}, {} of total", node.seen.copies, percent(node.seen.share_ratio))
+fn replicas_title(node: &Node) -> String {
+    format!("Replicas: {}, {} of total", node.view.copies, percent(node.view.share_ratio))
 }
 
 /// Counts the node's partitions by number of live replicas on other nodes. Empty if the replica
 /// status is not available.
-fn copies(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
-    let told = cluster.partitions(app.shown_now());
-    told.map(|reply| live_elsewhere(reply, &node.seen.name)).unwrap_or_default()
+fn other_replica_counts(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
+    let reply_data = cluster.partitions(app.displayed_time());
+    reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()
 }
 
-fn draw_copies(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     if count.is_empty() {
         let text = "? waiting for replica status";
         put(buf, area, area.x + 1, area.y, text, theme.dim());
@@ -324,12 +349,12 @@ fn draw_copies(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         let full = (partitions * room).div_ceil(all).min(room);
         // Without this node, only these replicas remain.
         let level = match (partitions, live) {
-            (0, _) => Level::Ok,
-            (_, 0) if n > 1 => Level::Critical,
-            (_, live) if live + 1 < n => Level::Warn,
-            _ => Level::Ok,
+            (0, _) => Severity::Ok,
+            (_, 0) if n > 1 => Severity::Critical,
+            (_, live) if live + 1 < n => Severity::Warn,
+            _ => Severity::Ok,
         };
-        let style = theme.level(level);
+        let style = theme.severity_style(level);
         let x = put(buf, area, area.x, y, &head, style);
         let x = put(buf, area, x, y, &"█".repeat(full), style);
         let x = put(buf, area, x, y, &"░".repeat(room - full), theme.dim());
@@ -337,50 +362,61 @@ fn draw_copies(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-fn lag(node: &Node, at: &At<'_>, area_width: u16) -> Said {
+fn lag_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
     let (cluster, now) = (at.cluster, at.now);
-    let ((lag, level), (checked, checked_level)) = (lag_cell(node.lag(), now), checked(node, at));
-    let keys = node.seen.lag.as_ref().filter(|lag| lag.keys > 0);
+    let ((lag, level), (checked, checked_level)) =
+        (lag_cell(node.lag(), now), checked_cell(node, at));
+    let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys", count(lag.keys))).unwrap_or_default();
     let in_words = format!("lag      {lag}{missing}");
-    let with_sparks = format!("{in_words}  {}", sparks(node, at).0);
+    let with_sparks = format!("{in_words}  {}", sparkline_cell(node, at).0);
     let fits = width(&with_sparks) + 2 <= usize::from(area_width);
     let with_sparks = if fits { with_sparks } else { in_words };
-    let mut said =
-        vec![(with_sparks, level), (format!("checked  {checked}{}", ago(&checked)), checked_level)];
-    said.extend(waiting(cluster, node, area_width));
-    said
+    let mut text_lines = vec![
+        (with_sparks, level),
+        (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
+    ];
+    text_lines.extend(hint_lines(cluster, node, area_width));
+    text_lines
 }
 
 /// Returns the log entries that mention the node, newest first.
-fn timeline(cluster: &Cluster, node: &Node) -> Said {
-    let entries = cluster.log.newest().filter(|entry| names(&entry.text, &node.seen.name));
-    let line = |entry: &crate::state::Entry| {
-        let text = format!("{}  {}  {}", clock(entry.at_ms), sign(entry.level), entry.text);
-        (text, entry.level)
+fn event_lines(cluster: &Cluster, node: &Node) -> TextLines {
+    let entries =
+        cluster.log.newest_first().filter(|entry| mentions_node(&entry.text, &node.view.name));
+    let line = |entry: &crate::state::LogEntry| {
+        let text = format!("{}  {}  {}", clock(entry.at_ms), symbol(entry.severity), entry.text);
+        (text, entry.severity)
     };
-    let said: Said = entries.take(64).map(line).collect();
-    if said.is_empty() {
-        vec![("no events since the connected node started".into(), Level::Ok)]
+    let text_lines: TextLines = entries.take(64).map(line).collect();
+    if text_lines.is_empty() {
+        vec![("no events since the connected node started".into(), Severity::Ok)]
     } else {
-        said
+        text_lines
     }
 }
 
 /// Returns whether `text` contains `name` as a whole word, so `n71 down` does not match `n7`.
-fn names(text: &str, name: &str) -> bool {
+fn mentions_node(text: &str, name: &str) -> bool {
     let apart = |c: char| !(c.is_alphanumeric() || matches!(c, '-' | '_' | '.'));
     !name.is_empty() && text.split(apart).any(|word| word.trim_end_matches('.') == name)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::names;
+    use super::mentions_node;
 
     #[test]
-    fn an_event_names_a_node_only_as_a_whole_word() {
-        assert!(names("n7 down: refused", "n7") && names("hints were handed to n7", "n7"));
-        assert!(names("repaired with n7.", "n7") && names("n7: back", "n7"));
-        assert!(!names("n71 down", "n7") && !names("kvn7", "n7") && !names("", ""));
+    fn node_name_matches_only_as_a_whole_word() {
+        assert!(
+            mentions_node("n7 down: refused", "n7")
+                && mentions_node("hints were handed to n7", "n7")
+        );
+        assert!(mentions_node("repaired with n7.", "n7") && mentions_node("n7: back", "n7"));
+        assert!(
+            !mentions_node("n71 down", "n7")
+                && !mentions_node("kvn7", "n7")
+                && !mentions_node("", "")
+        );
     }
 }

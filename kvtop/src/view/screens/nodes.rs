@@ -2,17 +2,18 @@
 
 use super::compact;
 use crate::app::App;
-use crate::state::{Cluster, Level, Load, Millis, Node};
+use crate::state::{Cluster, Load, Millis, Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, bytes, count, duration, latency, percent, rate};
 use crate::view::text::{put, shorten, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::cells::{
-    BAR_HALF, STOP, bar, checked, dev, kept, lag_cell, marked, state,
+    BAR_HALF, STOP_COLUMN, checked_cell, deviation_bar, deviation_cell, hint_count, lag_cell,
+    state, with_symbol,
 };
 use crate::view::widgets::chrome;
-use crate::view::widgets::frame::Band;
-use crate::view::widgets::table::{self, At, Column};
+use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::table::{self, Column, RenderContext};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 
@@ -26,136 +27,136 @@ const COLUMNS: [Column; 23] = [
     Column {
         title: "node",
         rank: 0,
-        least: 4,
-        right: false,
-        cell: |node, _| (shorten(&node.seen.name, NAME_MAX), Level::Ok),
+        min_width: 4,
+        align_right: false,
+        cell: |node, _| (shorten(&node.view.name, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "zone",
         rank: 10,
-        least: 4,
-        right: false,
-        cell: |node, _| (shorten(&node.seen.zone, NAME_MAX), Level::Ok),
+        min_width: 4,
+        align_right: false,
+        cell: |node, _| (shorten(&node.view.zone, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "state",
         rank: 0,
-        least: 4,
-        right: false,
+        min_width: 4,
+        align_right: false,
         cell: |node, at| state(node, at.now),
     },
-    STOP,
+    STOP_COLUMN,
     Column {
         title: "share",
         rank: 4,
-        least: 5,
-        right: true,
-        cell: |node, _| (percent(node.seen.share_ratio), Level::Ok),
+        min_width: 5,
+        align_right: true,
+        cell: |node, _| (percent(node.view.share_ratio), Severity::Ok),
     },
-    Column { title: "dev  ", rank: 5, least: 6, right: true, cell: dev },
+    Column { title: "dev  ", rank: 5, min_width: 6, align_right: true, cell: deviation_cell },
     Column {
         title: "vs fair",
         rank: 9,
-        least: 2 * BAR_HALF + 1,
-        right: false,
-        cell: |node, _| (bar(node), node.share_level()),
+        min_width: 2 * BAR_HALF + 1,
+        align_right: false,
+        cell: |node, _| (deviation_bar(node), node.share_severity()),
     },
     Column {
         title: "lag",
         rank: 3,
-        least: 6,
-        right: true,
+        min_width: 6,
+        align_right: true,
         cell: |node, at| lag_cell(node.lag(), at.now),
     },
-    Column { title: "checked", rank: 7, least: 7, right: true, cell: checked },
-    Column { title: "rtt", rank: 8, least: 6, right: true, cell: rtt },
+    Column { title: "checked", rank: 7, min_width: 7, align_right: true, cell: checked_cell },
+    Column { title: "rtt", rank: 8, min_width: 6, align_right: true, cell: rtt },
     Column {
         title: "get/s",
         rank: 1,
-        least: 5,
-        right: true,
-        cell: |node, _| load(node, |load| rate(load.rates.gets)),
+        min_width: 5,
+        align_right: true,
+        cell: |node, _| load_cell(node, |load| rate(load.rates.gets)),
     },
     Column {
         title: "put/s",
         rank: 2,
-        least: 5,
-        right: true,
-        cell: |node, _| load(node, |load| rate(load.rates.puts)),
+        min_width: 5,
+        align_right: true,
+        cell: |node, _| load_cell(node, |load| rate(load.rates.puts)),
     },
     Column {
         title: "p99get",
         rank: 12,
-        least: 6,
-        right: true,
-        cell: |node, _| load(node, |load| none_or(load.get_p99())),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| load_cell(node, |load| latency_or_dash(load.get_p99())),
     },
     Column {
         title: "p99put",
         rank: 13,
-        least: 6,
-        right: true,
-        cell: |node, _| load(node, |load| none_or(load.put_p99())),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| load_cell(node, |load| latency_or_dash(load.put_p99())),
     },
-    Column { title: "fail/s", rank: 11, least: 6, right: true, cell: failures },
-    Column { title: "disk  ", rank: 6, least: 6, right: true, cell: disk },
+    Column { title: "fail/s", rank: 11, min_width: 6, align_right: true, cell: failures },
+    Column { title: "disk  ", rank: 6, min_width: 6, align_right: true, cell: disk },
     Column {
         title: "data",
         rank: 14,
-        least: 6,
-        right: true,
-        cell: |node, _| stat(node, |stats| bytes(stats.data_bytes)),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| stats_cell(node, |stats| bytes(stats.data_bytes)),
     },
     Column {
         title: "keys",
         rank: 15,
-        least: 5,
-        right: true,
-        cell: |node, _| stat(node, |stats| count(stats.keys)),
+        min_width: 5,
+        align_right: true,
+        cell: |node, _| stats_cell(node, |stats| count(stats.keys)),
     },
     Column {
         title: "hints",
         rank: 16,
-        least: 5,
-        right: true,
-        cell: |node, _| stat(node, |stats| count(kept(stats))),
+        min_width: 5,
+        align_right: true,
+        cell: |node, _| stats_cell(node, |stats| count(hint_count(stats))),
     },
     Column {
         title: "replicas",
         rank: 17,
-        least: 6,
-        right: true,
-        cell: |node, _| (node.seen.copies.to_string(), Level::Ok),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| (node.view.copies.to_string(), Severity::Ok),
     },
     Column {
         title: "weight",
         rank: 18,
-        least: 6,
-        right: true,
-        cell: |node, _| (node.seen.weight.to_string(), Level::Ok),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| (node.view.weight.to_string(), Severity::Ok),
     },
     Column {
         title: "address",
         rank: 19,
-        least: 7,
-        right: false,
-        cell: |node, _| (shorten(&node.seen.address, NAME_MAX), Level::Ok),
+        min_width: 7,
+        align_right: false,
+        cell: |node, _| (shorten(&node.view.address, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "kvd",
         rank: 20,
-        least: 3,
-        right: false,
-        cell: |node, _| match node.seen.version.as_str() {
-            "" => (UNKNOWN.into(), Level::Ok),
-            version => (shorten(version, NAME_MAX), Level::Ok),
+        min_width: 3,
+        align_right: false,
+        cell: |node, _| match node.view.version.as_str() {
+            "" => (UNKNOWN.into(), Severity::Ok),
+            version => (shorten(version, NAME_MAX), Severity::Ok),
         },
     },
 ];
 
 /// Returns the preferred height of the table, including its header.
-pub(crate) fn wanted(app: &App) -> u16 {
-    table::wanted(app) + u16::from(app.selected_row().is_some())
+pub(crate) fn preferred_height(app: &App) -> u16 {
+    table::preferred_height(app) + u16::from(app.selected_row().is_some())
 }
 
 /// Draws the node table into `area`. If `all` is set, every column that fits is shown rather than
@@ -168,11 +169,11 @@ pub(crate) fn render(
     all: bool,
     buf: &mut Canvas<'_>,
 ) {
-    let now = cluster.viewpoint_now(app.shown_now());
+    let now = cluster.connected_node_time(app.displayed_time());
     let mut rows = area;
     if let (Some(row), 4..) = (app.selected_row(), area.height) {
         rows.height -= 1;
-        let text = detail(app.nodes()[row], now, usize::from(area.width).saturating_sub(2));
+        let text = detail_line(app.nodes()[row], now, usize::from(area.width).saturating_sub(2));
         put(buf, area, area.x + 1, area.bottom() - 1, &text, theme.note());
     }
     let columns = if all { &COLUMNS[..] } else { &COLUMNS[..OVERVIEW_COLUMNS] };
@@ -182,25 +183,25 @@ pub(crate) fn render(
 /// Draws the nodes view with as many columns as fit.
 pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
-        (..30, _) | (_, ..6) => return compact::tiny(app, theme, area, buf),
-        (..50, _) | (_, ..12) => return compact::brief(app, theme, area, buf),
+        (..30, _) | (_, ..6) => return compact::draw_tiny(app, theme, area, buf),
+        (..50, _) | (_, ..12) => return compact::draw_brief(app, theme, area, buf),
         _ => {}
     }
     let roomy = area.width >= 72 && area.height >= 20;
     let lines = if roomy { [2, 3, 2] } else { [1, 0, 0] };
-    let Some((cluster, body)) = chrome::top(app, theme, area, roomy, lines, buf) else {
+    let Some((cluster, body)) = chrome::draw_top(app, theme, area, roomy, lines, buf) else {
         return;
     };
-    let title = chrome::order(app, "Nodes", "problems first");
-    let bands = [Band::one(title, body.height.saturating_sub(2))];
-    let inside = chrome::boxes(app, &bands, roomy, body, theme, buf);
+    let title = chrome::list_title(app, "Nodes", "problems first");
+    let bands = [PaneRow::one(title, body.height.saturating_sub(2))];
+    let inside = chrome::draw_panes(app, &bands, roomy, body, theme, buf);
     render(app, cluster, theme, inside[0], true, buf);
-    chrome::outdated(app, body, buf);
+    chrome::dim_if_stale(app, body, buf);
 }
 
 /// Returns the detail line for the selected node, limited to `room` columns.
-fn detail(node: &Node, now: Millis, room: usize) -> String {
-    let seen = &node.seen;
+fn detail_line(node: &Node, now: Millis, room: usize) -> String {
+    let seen = &node.view;
     let since = duration(now.saturating_sub(seen.since_ms));
     let up = node.state() == NodeState::Up;
     let parts = [
@@ -219,38 +220,38 @@ fn detail(node: &Node, now: Millis, room: usize) -> String {
     shorten(&text, room)
 }
 
-fn disk(node: &Node, _: &At<'_>) -> (String, Level) {
+fn disk(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let old = if node.state() == NodeState::Up { "" } else { UNKNOWN };
     let text = node.disk_percent().map_or_else(|| UNKNOWN.into(), |used| format!("{used}%{old}"));
-    marked(text, node.disk_level())
+    with_symbol(text, node.disk_severity())
 }
 
-fn rtt(node: &Node, _: &At<'_>) -> (String, Level) {
-    let text = match node.seen.latency_us {
-        _ if node.viewpoint => "self".into(),
+fn rtt(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let text = match node.view.latency_us {
+        _ if node.is_connected => "self".into(),
         0 => UNKNOWN.into(),
         _ if node.state() != NodeState::Up => UNKNOWN.into(),
         micros => latency(micros),
     };
-    (text, Level::Ok)
+    (text, Severity::Ok)
 }
 
-fn failures(node: &Node, _: &At<'_>) -> (String, Level) {
-    let (text, _) = load(node, |load| rate(load.rates.failures));
+fn failures(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let (text, _) = load_cell(node, |load| rate(load.rates.failures));
     let failing = node.load.as_ref().is_some_and(|load| load.rates.failures > 0.0);
-    (text, if failing { Level::Warn } else { Level::Ok })
+    (text, if failing { Severity::Warn } else { Severity::Ok })
 }
 
-fn load(node: &Node, text: fn(&Load) -> String) -> (String, Level) {
-    (node.load.as_ref().map_or_else(|| UNKNOWN.into(), text), Level::Ok)
+fn load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
+    (node.load.as_ref().map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
-fn stat(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String, Level) {
-    let fresh = node.seen.stats.as_ref().filter(|_| node.state() == NodeState::Up);
-    (fresh.map_or_else(|| UNKNOWN.into(), text), Level::Ok)
+fn stats_cell(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String, Severity) {
+    let fresh = node.view.stats.as_ref().filter(|_| node.state() == NodeState::Up);
+    (fresh.map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
 /// Formats a latency. `-` means that there were no requests to measure, as opposed to unknown.
-fn none_or(micros: Option<u64>) -> String {
+fn latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

@@ -7,8 +7,8 @@ use crate::state::Cluster;
 use crate::view::canvas::Canvas;
 use crate::view::text::{below, put};
 use crate::view::theme::Theme;
-use crate::view::widgets::chrome::{self, boxes, hints, outdated, top};
-use crate::view::widgets::frame::{self, Band};
+use crate::view::widgets::chrome::{self, dim_if_stale, draw_panes, draw_top, key_hints};
+use crate::view::widgets::frame::{self, PaneRow};
 use crate::view::widgets::trends::Trends;
 use crate::view::widgets::{event_log, request_rates, ring_health};
 use ratatui_core::layout::Rect;
@@ -21,21 +21,21 @@ const TABLE_MIN: u16 = 3;
 const CHARTS_MIN: u16 = 5;
 
 /// Minimum terminal width at which the node table may show all its columns.
-const ALL_COLUMNS: u16 = 150;
+const ALL_COLUMNS_WIDTH: u16 = 150;
 
 /// Draws the overview.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
-        (..30, _) | (_, ..6) => compact::tiny(app, theme, area, buf),
-        (..50, _) | (_, ..12) => compact::brief(app, theme, area, buf),
-        (..72, _) | (_, ..20) => one_pane(app, theme, area, buf),
-        (120.., 36..) => full(app, theme, area, buf),
-        _ => standard(app, theme, area, buf),
+        (..30, _) | (_, ..6) => compact::draw_tiny(app, theme, area, buf),
+        (..50, _) | (_, ..12) => compact::draw_brief(app, theme, area, buf),
+        (..72, _) | (_, ..20) => draw_single_pane(app, theme, area, buf),
+        (120.., 36..) => draw_with_charts(app, theme, area, buf),
+        _ => draw_standard(app, theme, area, buf),
     }
 }
 
 /// Draws a summary line of the running operations, if any, and returns the area below it.
-fn moves_line(
+fn draw_operations_line(
     app: &App,
     cluster: &Cluster,
     theme: &Theme,
@@ -44,22 +44,22 @@ fn moves_line(
 ) -> Rect {
     const LABEL: &str = "  moves   ";
     let room = usize::from(body.width).saturating_sub(LABEL.len());
-    let now = cluster.viewpoint_now(app.shown_now());
+    let now = cluster.connected_node_time(app.displayed_time());
     let Some(text) = moves::summary(cluster, now, room) else { return body };
     put(buf, body, body.x, body.y, &format!("{LABEL}{text}"), theme.note());
     below(body, 1)
 }
 
-fn one_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = top(app, theme, area, false, [1, 3, 2], buf) else {
+fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_top(app, theme, area, false, [1, 3, 2], buf) else {
         return;
     };
-    let body = moves_line(app, cluster, theme, body, buf);
-    pane(app, cluster, theme, false, body, buf);
+    let body = draw_operations_line(app, cluster, theme, body, buf);
+    draw_summary_and_table(app, cluster, theme, false, body, buf);
 }
 
 /// Draws one line each for request rates and live replicas, followed by the node table.
-fn pane(
+fn draw_summary_and_table(
     app: &App,
     cluster: &Cluster,
     theme: &Theme,
@@ -68,71 +68,75 @@ fn pane(
     buf: &mut Canvas<'_>,
 ) {
     let room = usize::from(body.width);
-    put(buf, body, body.x, body.y, &request_rates::brief(app, cluster, room), Style::new());
-    put(buf, body, body.x, body.y + 1, &ring_health::brief(cluster), Style::new());
+    put(buf, body, body.x, body.y, &request_rates::summary_line(app, cluster, room), Style::new());
+    put(buf, body, body.x, body.y + 1, &ring_health::summary_line(cluster), Style::new());
     let table = Rect { y: body.y + 2, height: body.height.saturating_sub(2), ..body };
-    let title = chrome::order(app, "Nodes", "problems first");
-    let bands = [Band::one(title, table.height.saturating_sub(2))];
-    let inside = frame::draw(table, &bands, &hints(app, room, with_tabs), theme, buf);
+    let title = chrome::list_title(app, "Nodes", "problems first");
+    let bands = [PaneRow::one(title, table.height.saturating_sub(2))];
+    let inside = frame::draw(table, &bands, &key_hints(app, room, with_tabs), theme, buf);
     nodes::render(app, cluster, theme, inside[0], false, buf);
-    outdated(app, body, buf);
+    dim_if_stale(app, body, buf);
 }
 
-fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = top(app, theme, area, true, [2, 3, 2], buf) else {
+fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_top(app, theme, area, true, [2, 3, 2], buf) else {
         return;
     };
-    let body = moves_line(app, cluster, theme, body, buf);
-    let copies = ring_health::copies_wanted(cluster).clamp(4, 6);
+    let body = draw_operations_line(app, cluster, theme, body, buf);
+    let copies = ring_health::replicas_height(cluster).clamp(4, 6);
     let strip = 1;
     if body.height < 5 + copies + strip + TABLE_MIN {
-        return pane(app, cluster, theme, true, body, buf);
+        return draw_summary_and_table(app, cluster, theme, true, body, buf);
     }
     let free = body.height.saturating_sub(5 + copies + strip);
-    let table = nodes::wanted(app).min(free.saturating_sub(2)).max(TABLE_MIN);
+    let table = nodes::preferred_height(app).min(free.saturating_sub(2)).max(TABLE_MIN);
     let events = free.saturating_sub(table);
     let bands = [
-        Band::two(ring_health::copies_title(cluster), request_rates::title(app, cluster), copies),
-        Band::one(chrome::order(app, "Nodes", "problems first"), table),
-        Band::one(strip_title(cluster, body, strip), strip),
-        Band::one("Log, newest first", events),
+        PaneRow::two(
+            ring_health::replicas_title(cluster),
+            request_rates::title(app, cluster),
+            copies,
+        ),
+        PaneRow::one(chrome::list_title(app, "Nodes", "problems first"), table),
+        PaneRow::one(strip_title(cluster, body, strip), strip),
+        PaneRow::one("Log, newest first", events),
     ];
-    let inside = boxes(app, &bands, true, body, theme, buf);
-    ring_health::copies(cluster, theme, inside[0], buf);
+    let inside = draw_panes(app, &bands, true, body, theme, buf);
+    ring_health::draw_replicas(cluster, theme, inside[0], buf);
     request_rates::render(app, cluster, theme, inside[1], buf);
     nodes::render(app, cluster, theme, inside[2], false, buf);
-    ring_health::strip(cluster, theme, inside[3], buf);
+    ring_health::draw_strip(cluster, theme, inside[3], buf);
     event_log::render(cluster, theme, inside[4], buf);
-    outdated(app, body, buf);
+    dim_if_stale(app, body, buf);
 }
 
-fn full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = top(app, theme, area, true, [2, 3, 2], buf) else {
+fn draw_with_charts(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_top(app, theme, area, true, [2, 3, 2], buf) else {
         return;
     };
-    let body = moves_line(app, cluster, theme, body, buf);
-    let copies = ring_health::copies_wanted(cluster).clamp(4, 8);
-    let strip = ring_health::strip_wanted(cluster, body.width.saturating_sub(2)).min(8);
+    let body = draw_operations_line(app, cluster, theme, body, buf);
+    let copies = ring_health::replicas_height(cluster).clamp(4, 8);
+    let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2)).min(8);
     // Subtract the borders of all panes except the charts.
     let free = body.height.saturating_sub(4 + copies + strip);
-    let table = nodes::wanted(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
-    let trends = Trends::of_cluster(app, cluster);
-    let charts = trends.bands(body.width, free.saturating_sub(table));
+    let table = nodes::preferred_height(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
+    let trends = Trends::for_cluster(app, cluster);
+    let charts = trends.pane_rows(body.width, free.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let copies = copies + free.saturating_sub(table + taken);
-    let mut bands = vec![Band::one(chrome::order(app, "Nodes", "problems first"), table)];
+    let mut bands = vec![PaneRow::one(chrome::list_title(app, "Nodes", "problems first"), table)];
     bands.extend(charts);
-    bands.push(Band::one(strip_title(cluster, body, strip), strip));
-    bands.push(Band::two(ring_health::copies_title(cluster), "Log, newest first", copies));
-    let inside = boxes(app, &bands, true, body, theme, buf);
-    let wide = body.width >= ALL_COLUMNS;
+    bands.push(PaneRow::one(strip_title(cluster, body, strip), strip));
+    bands.push(PaneRow::two(ring_health::replicas_title(cluster), "Log, newest first", copies));
+    let inside = draw_panes(app, &bands, true, body, theme, buf);
+    let wide = body.width >= ALL_COLUMNS_WIDTH;
     nodes::render(app, cluster, theme, inside[0], wide, buf);
     let [charts @ .., strip, copies, events] = &inside[1..] else { return };
     trends.draw(theme, charts, buf);
-    ring_health::strip(cluster, theme, *strip, buf);
-    ring_health::copies(cluster, theme, *copies, buf);
+    ring_health::draw_strip(cluster, theme, *strip, buf);
+    ring_health::draw_replicas(cluster, theme, *copies, buf);
     event_log::render(cluster, theme, *events, buf);
-    outdated(app, body, buf);
+    dim_if_stale(app, body, buf);
 }
 
 fn strip_title(cluster: &Cluster, body: Rect, rows: u16) -> String {

@@ -2,95 +2,143 @@
 
 use super::compact;
 use crate::app::App;
-use crate::state::{Level, Load, Node};
+use crate::state::{Load, Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, latency, rate};
 use crate::view::text::shorten;
-use crate::view::theme::{Theme, sign};
-use crate::view::widgets::chart::when;
-use crate::view::widgets::chrome::{self, Room, boxes, outdated, top};
-use crate::view::widgets::frame::Band;
+use crate::view::theme::{Theme, symbol};
+use crate::view::widgets::chart::window_label;
+use crate::view::widgets::chrome::{self, SizeClass, dim_if_stale, draw_panes, draw_top};
+use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::heatmap;
-use crate::view::widgets::table::{self, At, Column};
+use crate::view::widgets::table::{self, Column, RenderContext};
 use crate::view::widgets::trends::Trends;
 use ratatui_core::layout::Rect;
 
 /// Minimum and maximum height of the latency heatmaps.
-const HEAT: (u16, u16) = (5, 14);
+const HEATMAP_HEIGHT: (u16, u16) = (5, 14);
 
 const COLUMNS: [Column; 11] = [
     Column {
         title: "node",
         rank: 0,
-        least: 4,
-        right: false,
-        cell: |node, _| (shorten(&node.seen.name, 20), Level::Ok),
+        min_width: 4,
+        align_right: false,
+        cell: |node, _| (shorten(&node.view.name, 20), Severity::Ok),
     },
-    Column { title: "get/s", rank: 0, least: 6, right: true, cell: |it, _| of(it, gets) },
-    Column { title: "p50get", rank: 4, least: 6, right: true, cell: |it, _| of(it, get_p50) },
-    Column { title: "p99get", rank: 2, least: 6, right: true, cell: |it, _| of(it, get_p99) },
-    Column { title: "put/s", rank: 0, least: 6, right: true, cell: |it, _| of(it, puts) },
-    Column { title: "p50put", rank: 5, least: 6, right: true, cell: |it, _| of(it, put_p50) },
-    Column { title: "p99put", rank: 3, least: 6, right: true, cell: |it, _| of(it, put_p99) },
-    Column { title: "fail/s", rank: 1, least: 6, right: true, cell: failures },
-    Column { title: "siblings/s", rank: 7, least: 8, right: true, cell: |it, _| of(it, siblings) },
-    Column { title: "repairs/s", rank: 6, least: 8, right: true, cell: |it, _| of(it, repairs) },
+    Column {
+        title: "get/s",
+        rank: 0,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, gets),
+    },
+    Column {
+        title: "p50get",
+        rank: 4,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, get_p50),
+    },
+    Column {
+        title: "p99get",
+        rank: 2,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, get_p99),
+    },
+    Column {
+        title: "put/s",
+        rank: 0,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, puts),
+    },
+    Column {
+        title: "p50put",
+        rank: 5,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, put_p50),
+    },
+    Column {
+        title: "p99put",
+        rank: 3,
+        min_width: 6,
+        align_right: true,
+        cell: |it, _| load_cell(it, put_p99),
+    },
+    Column { title: "fail/s", rank: 1, min_width: 6, align_right: true, cell: failures },
+    Column {
+        title: "siblings/s",
+        rank: 7,
+        min_width: 8,
+        align_right: true,
+        cell: |it, _| load_cell(it, siblings),
+    },
+    Column {
+        title: "repairs/s",
+        rank: 6,
+        min_width: 8,
+        align_right: true,
+        cell: |it, _| load_cell(it, repairs),
+    },
     Column {
         title: "zone",
         rank: 8,
-        least: 4,
-        right: false,
-        cell: |node, _| (shorten(&node.seen.zone, 20), Level::Ok),
+        min_width: 4,
+        align_right: false,
+        cell: |node, _| (shorten(&node.view.zone, 20), Severity::Ok),
     },
 ];
 
 /// Draws the requests view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let title = chrome::order(app, "Requests by node", "failing first");
-    let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+    let title = chrome::list_title(app, "Requests by node", "failing first");
+    let table = |at: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
     };
-    match Room::of(area) {
-        Room::Tiny => compact::tiny(app, theme, area, buf),
-        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
-        Room::Pane => chrome::pane(app, theme, area, &title, buf, table),
-        Room::Full => standard(app, theme, area, &title, buf),
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => compact::draw_tiny(app, theme, area, buf),
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
+        SizeClass::Pane => chrome::draw_single_pane(app, theme, area, &title, buf, table),
+        SizeClass::Full => draw_full(app, theme, area, &title, buf),
     }
 }
 
-fn standard(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
+fn draw_full(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
         return;
     };
     // Subtract the borders above the heatmaps, above the table and below the table.
     let free = body.height.saturating_sub(3);
-    let heat = (free / 3).clamp(HEAT.0, HEAT.1).min(free.saturating_sub(3));
+    let heat = (free / 3).clamp(HEATMAP_HEIGHT.0, HEATMAP_HEIGHT.1).min(free.saturating_sub(3));
     let rest = free - heat;
-    let table = table::wanted(app).min(rest.saturating_sub(6)).max(rest.min(5));
-    let trends = Trends::of_requests(app, cluster);
-    let charts = trends.bands(body.width, rest.saturating_sub(table));
+    let table = table::preferred_height(app).min(rest.saturating_sub(6)).max(rest.min(5));
+    let trends = Trends::for_requests(app, cluster);
+    let charts = trends.pane_rows(body.width, rest.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
-    let when = when(app);
+    let when = window_label(app);
     let of = |what: &str| format!("{what} latency, {when}");
-    let mut bands = vec![Band::two(of("Get"), of("Put"), heat)];
+    let mut bands = vec![PaneRow::two(of("Get"), of("Put"), heat)];
     bands.extend(charts);
-    bands.push(Band::one(title, rest - taken));
-    let inside = boxes(app, &bands, true, body, theme, buf);
+    bands.push(PaneRow::one(title, rest - taken));
+    let inside = draw_panes(app, &bands, true, body, theme, buf);
     let window = app.window(cluster.history.end().unwrap_or(cluster.received_at));
     heatmap::render(cluster, window, false, theme, inside[0], buf);
     heatmap::render(cluster, window, true, theme, inside[1], buf);
     let last = inside.len() - 1;
     trends.draw(theme, &inside[2..last], buf);
     table::render(app, cluster, &COLUMNS, theme, inside[last], buf);
-    outdated(app, body, buf);
+    dim_if_stale(app, body, buf);
 }
 
 // === cells ===
 
-fn of(node: &Node, text: fn(&Load) -> String) -> (String, Level) {
+fn load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
     match &node.load {
-        Some(load) => (text(load), Level::Ok),
-        None => (UNKNOWN.into(), Level::Unknown),
+        Some(load) => (text(load), Severity::Ok),
+        None => (UNKNOWN.into(), Severity::Unknown),
     }
 }
 
@@ -111,31 +159,31 @@ fn repairs(load: &Load) -> String {
 }
 
 fn get_p50(load: &Load) -> String {
-    slow(load.get_quantile(0.5))
+    latency_or_dash(load.get_quantile(0.5))
 }
 
 fn get_p99(load: &Load) -> String {
-    slow(load.get_p99())
+    latency_or_dash(load.get_p99())
 }
 
 fn put_p50(load: &Load) -> String {
-    slow(load.put_quantile(0.5))
+    latency_or_dash(load.put_quantile(0.5))
 }
 
 fn put_p99(load: &Load) -> String {
-    slow(load.put_p99())
+    latency_or_dash(load.put_p99())
 }
 
 /// Formats a latency, or `-` if there were no requests to measure.
-fn slow(micros: Option<u64>) -> String {
+fn latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }
 
-fn failures(node: &Node, _: &At<'_>) -> (String, Level) {
-    let (text, level) = of(node, |load| rate(load.rates.failures));
+fn failures(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let (text, level) = load_cell(node, |load| rate(load.rates.failures));
     match &node.load {
         Some(load) if load.rates.failures > 0.0 => {
-            (format!("{} {text}", sign(Level::Warn)), Level::Warn)
+            (format!("{} {text}", symbol(Severity::Warn)), Severity::Warn)
         }
         _ => (text, level),
     }

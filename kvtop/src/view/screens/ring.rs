@@ -1,21 +1,23 @@
 //! The ring screen: one node's replicas next to the shares of all nodes. Large clusters use
 //! [`shares`].
 
-use super::holdings::{NAME_MAX, facts, partitions, share_of};
-use super::share_table::{is_changing, nodes, nodes_in_colour};
+use super::holdings::{NAME_MAX, draw_partitions, format_share, node_summary};
+use super::share_table::{draw_share_table, draw_share_table_with_colors, is_changing};
 use super::shares;
 use crate::app::App;
-use crate::state::{Level, Node, Ring};
+use crate::state::{Node, Ring, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::deviation;
 use crate::view::text::{below, put, shorten, width};
-use crate::view::theme::{MOVING, SPARKS, Theme, sign};
-use crate::view::widgets::cells::{dev, state};
-use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
-use crate::view::widgets::frame::Band;
-use crate::view::widgets::ring_diagram::Picture;
+use crate::view::theme::{MOVING, SPARKS, Theme, symbol};
+use crate::view::widgets::cells::{deviation_cell, state};
+use crate::view::widgets::chrome::{
+    self, SizeClass, TextLines, dim_if_stale, draw_lines, draw_panes, draw_top,
+};
+use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::ring_diagram::RingDiagram;
 use crate::view::widgets::ring_health;
-use crate::view::widgets::table::{self, At};
+use crate::view::widgets::table::{self, RenderContext};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
@@ -23,7 +25,7 @@ use ratatui_core::style::Style;
 const NODES_MAX: usize = 24;
 
 /// Number of lines below the ring for its legend.
-const LEGEND: u16 = 1;
+const LEGEND_HEIGHT: u16 = 1;
 
 /// Minimum and maximum height of the ring. The minimum fits the summary drawn inside it.
 const RING_LINES: (u16, u16) = (8, 18);
@@ -37,44 +39,51 @@ const CELLS_MAX: usize = 256;
 
 /// Draws the ring view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let table =
-        |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| nodes(app, at, theme, inside, buf);
-    match Room::of(area) {
-        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| furthest(app, at)),
-        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
-        Room::Pane => {
-            let title = chrome::order(app, "Replica share", "most unbalanced first");
-            chrome::pane(app, theme, area, &title, buf, table);
+    let table = |at: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+        draw_share_table(app, at, theme, inside, buf)
+    };
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| tiny_lines(app, at)),
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
+        SizeClass::Pane => {
+            let title = chrome::list_title(app, "Replica share", "most unbalanced first");
+            chrome::draw_single_pane(app, theme, area, &title, buf, table);
         }
-        Room::Full => {
-            let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
+        SizeClass::Full => {
+            let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
                 return;
             };
-            let at = At::of(app, cluster);
+            let at = RenderContext::new(app, cluster);
             let (text, level) = summary(&at, usize::from(body.width));
-            put(buf, body, body.x, body.y, &text, theme.level(level));
+            put(buf, body, body.x, body.y, &text, theme.severity_style(level));
             let rest = below(body, 1);
             match cluster.nodes.len() {
-                ..=NODES_MAX => standard(app, &at, theme, rest, buf),
+                ..=NODES_MAX => draw_standard(app, &at, theme, rest, buf),
                 _ => shares::render(app, &at, theme, rest, buf),
             }
-            outdated(app, body, buf);
+            dim_if_stale(app, body, buf);
         }
     }
 }
 
-fn furthest(app: &App, at: &At<'_>) -> Said {
+fn tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
     let line = |node: &Node| {
-        let (text, level) = dev(node, at);
-        (format!("{} {}", node.seen.name, text.trim()), level)
+        let (text, level) = deviation_cell(node, at);
+        (format!("{} {}", node.view.name, text.trim()), level)
     };
     app.nodes().into_iter().map(line).collect()
 }
 
-fn standard(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
+fn draw_standard(
+    app: &App,
+    at: &RenderContext<'_>,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) {
     if theme.has_hues() && body.width >= WIDE && body.height >= TALL && at.cluster.ring().is_some()
     {
-        return with_picture(app, at, theme, body, buf);
+        return draw_with_diagram(app, at, theme, body, buf);
     }
     let right = match (body.width, is_changing(at)) {
         (WIDE.., _) => 48,
@@ -84,64 +93,80 @@ fn standard(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<
     let left = body.width.saturating_sub(3 + right);
     let free = body.height.saturating_sub(3);
     let circle = at.cluster.ring().and_then(|ring| {
-        Circle::fitting(ring.partitions(), left.saturating_sub(2), free.saturating_sub(LEGEND + 3))
+        CellRing::fit(
+            ring.partitions(),
+            left.saturating_sub(2),
+            free.saturating_sub(LEGEND_HEIGHT + 3),
+        )
     });
-    let lines = circle.as_ref().map_or(RING_LINES.0, |circle| circle.height) + LEGEND;
-    let nodes_wanted = table::wanted(app).min(free.saturating_sub(8));
-    let upper = lines.max(nodes_wanted).min(free);
-    let subject = subject(app);
-    let name = subject.map_or("", |node| node.seen.name.as_str());
+    let lines = circle.as_ref().map_or(RING_LINES.0, |circle| circle.height) + LEGEND_HEIGHT;
+    let table_height = table::preferred_height(app).min(free.saturating_sub(8));
+    let upper = lines.max(table_height).min(free);
+    let subject = focused_node(app);
+    let name = subject.map_or("", |node| node.view.name.as_str());
     let shares = if is_changing(at) { "Share in %" } else { "Replica share" };
     let bands = [
-        Band::two(format!("default: replicas on {name}, clockwise from 00"), shares, upper)
-            .with_left(left),
-        Band::one(format!("Partitions on {name}, fewest live replicas first"), free - upper),
+        PaneRow::two(format!("default: replicas on {name}, clockwise from 00"), shares, upper)
+            .with_left_width(left),
+        PaneRow::one(format!("Partitions on {name}, fewest live replicas first"), free - upper),
     ];
-    let inside = boxes(app, &bands, true, body, theme, buf);
-    nodes(app, at, theme, inside[1], buf);
+    let inside = draw_panes(app, &bands, true, body, theme, buf);
+    draw_share_table(app, at, theme, inside[1], buf);
     let (Some(ring), Some(node)) = (at.cluster.ring(), subject) else {
-        return untold(theme, inside[0], buf);
+        return draw_layout_pending(theme, inside[0], buf);
     };
-    held_by(node, ring, circle, at, theme, inside[0], buf);
-    partitions(node, ring, at, theme, inside[2], buf);
+    draw_replica_ring(node, ring, circle, at, theme, inside[0], buf);
+    draw_partitions(node, ring, at, theme, inside[2], buf);
 }
 
 /// Draws the ring diagram, with the node table and one node's partitions next to it.
-fn with_picture(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
+fn draw_with_diagram(
+    app: &App,
+    at: &RenderContext<'_>,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let height = body.height - 2;
     // The diagram is square (a cell is twice as tall as it is wide), with a legend line below it.
-    let left = (2 * (height - LEGEND)).min(body.width / 2 + 6) + 2;
+    let left = (2 * (height - LEGEND_HEIGHT)).min(body.width / 2 + 6) + 2;
     let title = "Replica placement: 1st replica innermost";
-    let shares = chrome::order(app, "Nodes", "most unbalanced first");
-    let band = Band::two(title, shares, height).with_left(left);
-    let inside = boxes(app, &[band], true, body, theme, buf);
+    let shares = chrome::list_title(app, "Nodes", "most unbalanced first");
+    let band = PaneRow::two(title, shares, height).with_left_width(left);
+    let inside = draw_panes(app, &[band], true, body, theme, buf);
     let (left, right) = (inside[0], inside[1]);
-    let table = Rect { height: table::wanted(app).min(height / 2 + 2), ..right };
-    nodes_in_colour(app, at, theme, table, buf);
-    let (Some(ring), Some(node)) = (at.cluster.ring(), subject(app)) else { return };
+    let table = Rect { height: table::preferred_height(app).min(height / 2 + 2), ..right };
+    draw_share_table_with_colors(app, at, theme, table, buf);
+    let (Some(ring), Some(node)) = (at.cluster.ring(), focused_node(app)) else { return };
     let rest = below(right, table.height + 1);
-    let title = format!("Partitions on {}, fewest live replicas first", node.seen.name);
+    let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
     let room = usize::from(rest.width).saturating_sub(2);
     put(buf, rest, rest.x + 1, rest.y, &shorten(&title, room), theme.bold());
-    partitions(node, ring, at, theme, below(rest, 1), buf);
-    let room = Rect { height: left.height - LEGEND, ..left };
-    let picture = Picture::fitting(ring, at.cluster, &node.uid, at.shown, theme, room);
-    let Some(picture) = picture else {
-        let orders = ring.slot(&node.uid).map(|slot| ring.orders(slot)).unwrap_or_default();
-        return lines(&facts(node, ring, &orders, at, usize::from(left.width)), theme, left, buf);
+    draw_partitions(node, ring, at, theme, below(rest, 1), buf);
+    let room = Rect { height: left.height - LEGEND_HEIGHT, ..left };
+    let diagram = RingDiagram::fit(ring, at.cluster, &node.uid, at.local_now, theme, room);
+    let Some(diagram) = diagram else {
+        let positions =
+            ring.slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
+        return draw_lines(
+            &node_summary(node, ring, &positions, at, usize::from(left.width)),
+            theme,
+            left,
+            buf,
+        );
     };
-    picture.draw(buf);
-    in_the_middle(node, ring, at, theme, picture.inside(), buf);
+    diagram.draw(buf);
+    draw_center_summary(node, ring, at, theme, diagram.center_area(), buf);
     let legend = "clockwise from 00 at the top   bright: selected   hatched: down";
     let x = left.x + left.width.saturating_sub(width(legend) as u16) / 2;
     put(buf, left, x, left.y + room.height, legend, theme.dim());
 }
 
 /// Draws a short, centered summary of the node inside the diagram.
-fn in_the_middle(
+fn draw_center_summary(
     node: &Node,
     ring: &Ring,
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
@@ -149,16 +174,16 @@ fn in_the_middle(
     let (state, level) = state(node, at.now);
     let shared = ring.slot(&node.uid).map(|slot| ring.shared_with(slot)).unwrap_or_default();
     let most: Vec<&str> = shared.iter().take(3).map(|(name, _)| *name).collect();
-    let share = share_of(node.seen.share_ratio, at);
-    let said = [
-        (node.seen.name.clone(), theme.level(level).patch(theme.bold())),
-        (state, theme.level(level)),
-        (format!("{} replicas, {share}", node.seen.copies), Style::new()),
+    let share = format_share(node.view.share_ratio, at);
+    let text_lines = [
+        (node.view.name.clone(), theme.severity_style(level).patch(theme.bold())),
+        (state, theme.severity_style(level)),
+        (format!("{} replicas, {share}", node.view.copies), Style::new()),
         ("top peers".to_owned(), theme.dim()),
         (most.join(" "), Style::new()),
     ];
-    let top = area.y + area.height.saturating_sub(said.len() as u16) / 2;
-    for (y, (text, style)) in (top..area.bottom()).zip(said) {
+    let top = area.y + area.height.saturating_sub(text_lines.len() as u16) / 2;
+    for (y, (text, style)) in (top..area.bottom()).zip(text_lines) {
         let text = shorten(&text, usize::from(area.width));
         let x = area.x + (area.width - width(&text) as u16) / 2;
         put(buf, area, x, y, &text, style);
@@ -166,37 +191,37 @@ fn in_the_middle(
 }
 
 /// Returns the node whose replicas are shown: the selected node, or the first in the list.
-pub(crate) fn subject(app: &App) -> Option<&Node> {
+pub(crate) fn focused_node(app: &App) -> Option<&Node> {
     app.node().or_else(|| app.nodes().into_iter().next())
 }
 
-pub(crate) fn untold(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn draw_layout_pending(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     put(buf, area, area.x + 1, area.y, "? waiting for the layout", theme.dim());
 }
 
 /// Returns a one-line summary of the placement, omitting parts that do not fit.
-fn summary(at: &At<'_>, room: usize) -> (String, Level) {
+fn summary(at: &RenderContext<'_>, room: usize) -> (String, Severity) {
     let mut parts = Vec::new();
-    let mut level = Level::Ok;
+    let mut level = Severity::Ok;
     if let Some(ring) = at.cluster.ring() {
         parts.push(format!("{} partitions x {} replicas", ring.partitions(), ring.n));
-        let narrow = match ring.narrow {
+        let narrow = match ring.under_spread {
             0 => "yes".into(),
-            narrow => format!("no, {narrow} do not {}", sign(Level::Warn)),
+            narrow => format!("no, {narrow} do not {}", symbol(Severity::Warn)),
         };
         // Spanning a single zone is trivially true, so it is not shown.
-        if ring.zones_wanted > 1 {
-            parts.push(format!("all span {} zones: {narrow}", ring.zones_wanted));
+        if ring.required_zones > 1 {
+            parts.push(format!("all span {} zones: {narrow}", ring.required_zones));
         }
-        level = if ring.narrow > 0 { Level::Warn } else { level };
+        level = if ring.under_spread > 0 { Severity::Warn } else { level };
     }
-    let leaving = at.cluster.leaving(at.shown);
+    let leaving = at.cluster.departing_nodes(at.local_now);
     parts.extend(leaving.first().map(|node| {
         let more = match leaving.len() {
             1 => String::new(),
             all => format!(" and {} more", all - 1),
         };
-        let (now, name) = (share_of(node.share_now, at), shorten(&node.node, NAME_MAX));
+        let (now, name) = (format_share(node.share_now, at), shorten(&node.node, NAME_MAX));
         format!("{MOVING} {name} leaving, at {now}{more}")
     }));
     let known = at.cluster.nodes.iter().filter_map(|node| Some((node.deviation()?, node)));
@@ -205,12 +230,12 @@ fn summary(at: &At<'_>, room: usize) -> (String, Level) {
     let most = known.iter().max_by(|a, b| a.0.total_cmp(&b.0));
     if let (Some(least), Some(most)) = (least, most) {
         let end = |(by, node): &(f64, &Node)| {
-            format!("{} {}", deviation(*by), shorten(&node.seen.name, NAME_MAX))
+            format!("{} {}", deviation(*by), shorten(&node.view.name, NAME_MAX))
         };
         parts.push(format!("dev {} .. {}", end(least), end(most)));
     }
-    if at.cluster.ring_is_old() && at.cluster.ring().is_some() {
-        parts.insert(1, format!("{} outdated layout", sign(Level::Warn)));
+    if at.cluster.is_ring_outdated() && at.cluster.ring().is_some() {
+        parts.insert(1, format!("{} outdated layout", symbol(Severity::Warn)));
     }
     let mut text = String::new();
     for part in parts {
@@ -223,33 +248,34 @@ fn summary(at: &At<'_>, room: usize) -> (String, Level) {
 }
 
 /// Draws one node's replicas along a closed ring, with the node's summary inside it.
-fn held_by(
+fn draw_replica_ring(
     node: &Node,
     ring: &Ring,
-    circle: Option<Circle>,
-    at: &At<'_>,
+    circle: Option<CellRing>,
+    at: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let orders = ring.slot(&node.uid).map(|slot| ring.orders(slot)).unwrap_or_default();
-    let facts = facts(node, ring, &orders, at, usize::from(area.width));
-    let Some(circle) = circle.filter(|_| !orders.is_empty()) else {
-        return lines(&facts, theme, area, buf);
+    let positions =
+        ring.slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
+    let facts = node_summary(node, ring, &positions, at, usize::from(area.width));
+    let Some(circle) = circle.filter(|_| !positions.is_empty()) else {
+        return draw_lines(&facts, theme, area, buf);
     };
     let each = ring.partitions() / circle.cells;
     // If the node replicates every partition, show only where it is the first replica.
-    let holds_all = each > 1 && orders.iter().all(Option::is_some);
+    let holds_all = each > 1 && positions.iter().all(Option::is_some);
     let counts = |order: &usize| !holds_all || *order == 0;
-    let orders: Vec<Option<usize>> = orders.into_iter().map(|it| it.filter(counts)).collect();
+    let positions: Vec<Option<usize>> = positions.into_iter().map(|it| it.filter(counts)).collect();
     for cell in 0..circle.cells {
-        let sign = held_sign(&orders[cell * each..(cell + 1) * each]);
+        let sign = replica_symbol(&positions[cell * each..(cell + 1) * each]);
         let style = if sign == "·" { theme.dim() } else { theme.bold() };
-        let (x, y) = circle.place(cell);
+        let (x, y) = circle.position(cell);
         put(buf, area, area.x + 1 + x, area.y + y, sign, style);
     }
-    let within = circle.room_for_words(area);
-    lines(&facts, theme, within.intersection(area), buf);
+    let within = circle.summary_area(area);
+    draw_lines(&facts, theme, within.intersection(area), buf);
     let legend = match each {
         1 => "1 2 3 = 1st 2nd 3rd replica   · = no replica".to_owned(),
         each if holds_all => {
@@ -264,28 +290,28 @@ fn held_by(
 
 /// Returns a cell's symbol: the replica position for a single partition, or a bar for the fraction
 /// replicated if the cell covers several.
-fn held_sign(orders: &[Option<usize>]) -> &'static str {
+fn replica_symbol(positions: &[Option<usize>]) -> &'static str {
     const DIGITS: [&str; 9] = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
-    let held = orders.iter().flatten().count();
-    match (orders, held) {
+    let held = positions.iter().flatten().count();
+    match (positions, held) {
         (_, 0) => "·",
         ([Some(order)], _) => DIGITS.get(*order).unwrap_or(&"+"),
-        _ => SPARKS[(held * SPARKS.len()).div_ceil(orders.len()) - 1],
+        _ => SPARKS[(held * SPARKS.len()).div_ceil(positions.len()) - 1],
     }
 }
 
 /// A closed ring of cells, numbered clockwise from the top left.
 #[derive(Debug)]
-struct Circle {
+struct CellRing {
     width: u16,
     height: u16,
     cells: usize,
 }
 
-impl Circle {
+impl CellRing {
     /// Returns the largest ring that fits, or `None` if the area is too small. The number of cells
     /// is a power of two, so that each covers the same number of partitions.
-    fn fitting(partitions: usize, width: u16, height: u16) -> Option<Self> {
+    fn fit(partitions: usize, width: u16, height: u16) -> Option<Self> {
         let height = height.min(RING_LINES.1);
         let room = 2 * usize::from(width) + 2 * usize::from(height.checked_sub(2)?);
         let cells = 1 << room.max(1).ilog2();
@@ -298,7 +324,7 @@ impl Circle {
     }
 
     /// Returns the area for the node summary: inside the ring, or next to it if the ring is narrow.
-    fn room_for_words(&self, area: Rect) -> Rect {
+    fn summary_area(&self, area: Rect) -> Rect {
         let beside = area.width.saturating_sub(self.width + 2);
         match self.width >= beside {
             true => Rect {
@@ -311,7 +337,7 @@ impl Circle {
         }
     }
 
-    fn place(&self, cell: usize) -> (u16, u16) {
+    fn position(&self, cell: usize) -> (u16, u16) {
         let (right, bottom) = (self.width - 1, self.height - 1);
         let cell = cell as u16;
         match cell {
@@ -324,7 +350,7 @@ impl Circle {
 }
 
 /// Returns the title of the live replica strip for the given size.
-pub(crate) fn strip_title(at: &At<'_>, area_width: u16, rows: u16) -> String {
+pub(crate) fn strip_title(at: &RenderContext<'_>, area_width: u16, rows: u16) -> String {
     let room = usize::from(area_width).saturating_sub(6);
     ring_health::strip_title(at.cluster, area_width.saturating_sub(2), rows, room)
 }
@@ -335,14 +361,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_ring_is_closed_and_every_cell_has_a_place_of_its_own() {
+    fn ring_is_closed_and_cells_do_not_overlap() {
         for (partitions, width, height) in
             [(128, 56, 12), (256, 73, 18), (8192, 53, 13), (64, 30, 9)]
         {
-            let circle = Circle::fitting(partitions, width, height).unwrap();
+            let circle = CellRing::fit(partitions, width, height).unwrap();
             assert!(circle.width <= width && circle.height <= height, "{circle:?}");
             let places: Vec<(u16, u16)> =
-                (0..circle.cells).map(|cell| circle.place(cell)).collect();
+                (0..circle.cells).map(|cell| circle.position(cell)).collect();
             assert_eq!(places.iter().collect::<BTreeSet<_>>().len(), circle.cells, "{circle:?}");
             let apart = |((ax, ay), (bx, by)): (&(u16, u16), &(u16, u16))| {
                 ax.abs_diff(*bx) + ay.abs_diff(*by)
@@ -350,18 +376,18 @@ mod tests {
             let next = places.iter().cycle().skip(1);
             assert!(places.iter().zip(next).all(|two| apart(two) == 1), "{circle:?}");
         }
-        assert!(Circle::fitting(128, 56, 3).is_none() && Circle::fitting(4, 56, 12).is_none());
+        assert!(CellRing::fit(128, 56, 3).is_none() && CellRing::fit(4, 56, 12).is_none());
     }
 
     #[test]
-    fn a_cell_of_several_partitions_is_as_high_as_those_it_has() {
-        assert_eq!(held_sign(&[Some(2)]), "3");
-        assert_eq!(held_sign(&[Some(11)]), "+");
-        assert_eq!(held_sign(&[None, None]), "·");
-        assert_eq!(held_sign(&[Some(0), None]), "▄");
-        assert_eq!(held_sign(&[Some(0); 16]), "█");
+    fn cell_height_reflects_fraction_of_partitions_held() {
+        assert_eq!(replica_symbol(&[Some(2)]), "3");
+        assert_eq!(replica_symbol(&[Some(11)]), "+");
+        assert_eq!(replica_symbol(&[None, None]), "·");
+        assert_eq!(replica_symbol(&[Some(0), None]), "▄");
+        assert_eq!(replica_symbol(&[Some(0); 16]), "█");
         let mut one = [None; 64];
         one[9] = Some(1);
-        assert_eq!(held_sign(&one), "▁");
+        assert_eq!(replica_symbol(&one), "▁");
     }
 }

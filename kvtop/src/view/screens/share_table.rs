@@ -1,15 +1,15 @@
 //! The table of node shares, with their deviation from fair or their planned change.
 
-use super::holdings::{NAME_MAX, share_of};
+use super::holdings::{NAME_MAX, format_share};
 use crate::app::App;
-use crate::state::{Level, Node};
+use crate::state::{Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number;
 use crate::view::text::shorten;
-use crate::view::theme::{MOVING, Theme, sign};
-use crate::view::widgets::cells::{BAR_HALF, STOP, bar, dev, lag_cell};
+use crate::view::theme::{MOVING, Theme, symbol};
+use crate::view::widgets::cells::{BAR_HALF, STOP_COLUMN, deviation_bar, deviation_cell, lag_cell};
 use crate::view::widgets::ring_diagram::hue;
-use crate::view::widgets::table::{self, At, Column};
+use crate::view::widgets::table::{self, Column, RenderContext};
 use proto::v1::{MoveNode, NodeState};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
@@ -18,78 +18,78 @@ use ratatui_core::style::{Modifier, Style};
 const COLUMNS: [Column; 9] = [
     SWATCH,
     NAME,
-    Column { title: "zone", rank: 2, least: 4, right: false, cell: zone },
+    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: zone },
     Column {
         title: "share",
         rank: 1,
-        least: 5,
-        right: true,
-        cell: |node, at| (share_of(node.seen.share_ratio, at), Level::Ok),
+        min_width: 5,
+        align_right: true,
+        cell: |node, at| (format_share(node.view.share_ratio, at), Severity::Ok),
     },
-    Column { title: "dev  ", rank: 0, least: 6, right: true, cell: dev },
+    Column { title: "dev  ", rank: 0, min_width: 6, align_right: true, cell: deviation_cell },
     Column {
         title: "vs fair",
         rank: 6,
-        least: 2 * BAR_HALF + 1,
-        right: false,
-        cell: |node, _| (bar(node), node.share_level()),
+        min_width: 2 * BAR_HALF + 1,
+        align_right: false,
+        cell: |node, _| (deviation_bar(node), node.share_severity()),
     },
     Column {
         title: "replicas",
         rank: 5,
-        least: 6,
-        right: true,
-        cell: |node, _| (node.seen.copies.to_string(), Level::Ok),
+        min_width: 6,
+        align_right: true,
+        cell: |node, _| (node.view.copies.to_string(), Severity::Ok),
     },
     Column {
         title: "lag",
         rank: 4,
-        least: 6,
-        right: true,
+        min_width: 6,
+        align_right: true,
         cell: |node, at| lag_cell(node.lag(), at.now),
     },
-    Column { rank: 3, ..STOP },
+    Column { rank: 3, ..STOP_COLUMN },
 ];
 
 /// The columns used during a layout change, when the change in share matters more than balance.
-const CHANGING: [Column; 8] = [
+const CHANGE_COLUMNS: [Column; 8] = [
     SWATCH,
     NAME,
     Column {
         title: "old",
         rank: 1,
-        least: 3,
-        right: true,
-        cell: |node, at| share(node, at, |it| it.share_before),
+        min_width: 3,
+        align_right: true,
+        cell: |node, at| share_cell(node, at, |it| it.share_before),
     },
     Column {
         title: "now",
         rank: 0,
-        least: 3,
-        right: true,
-        cell: |node, at| share(node, at, |it| it.share_now),
+        min_width: 3,
+        align_right: true,
+        cell: |node, at| share_cell(node, at, |it| it.share_now),
     },
     Column {
         title: "new",
         rank: 0,
-        least: 4,
-        right: true,
-        cell: |node, at| share(node, at, |it| it.share_after),
+        min_width: 4,
+        align_right: true,
+        cell: |node, at| share_cell(node, at, |it| it.share_after),
     },
-    Column { title: "pending", rank: 3, least: 7, right: true, cell: waiting },
-    Column { title: "zone", rank: 2, least: 4, right: false, cell: zone },
-    Column { title: "dev  ", rank: 4, least: 6, right: true, cell: dev },
+    Column { title: "pending", rank: 3, min_width: 7, align_right: true, cell: pending_cell },
+    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: zone },
+    Column { title: "dev  ", rank: 4, min_width: 6, align_right: true, cell: deviation_cell },
 ];
 
 /// The column that shows a node's color in the ring diagram.
 const SWATCH: Column = Column {
     title: "",
     rank: 0,
-    least: 2,
-    right: false,
+    min_width: 2,
+    align_right: false,
     cell: |node, _| match node.state() {
-        NodeState::Up => ("██".into(), Level::Ok),
-        _ => ("░░".into(), Level::Critical),
+        NodeState::Up => ("██".into(), Severity::Ok),
+        _ => ("░░".into(), Severity::Critical),
     },
 };
 
@@ -97,34 +97,40 @@ const SWATCH: Column = Column {
 const NAME: Column = Column {
     title: "node",
     rank: 0,
-    least: 4,
-    right: false,
+    min_width: 4,
+    align_right: false,
     cell: |node, at| {
-        let (mark, level) = mark(node, at, Level::Ok);
-        let text = format!("{} {mark}", shorten(&node.seen.name, NAME_MAX));
+        let (mark, level) = status_symbol(node, at, Severity::Ok);
+        let text = format!("{} {mark}", shorten(&node.view.name, NAME_MAX));
         (text.trim_end().to_owned(), level)
     },
 };
 
 /// Draws the share table, with columns that depend on whether a change is in progress.
-pub(crate) fn nodes(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let columns = if is_changing(at) { &CHANGING[1..] } else { &COLUMNS[1..] };
-    table::render(app, at.cluster, columns, theme, area, buf);
-}
-
-/// Draws the share table with each node's color before its name.
-pub(crate) fn nodes_in_colour(
+pub(crate) fn draw_share_table(
     app: &App,
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = if is_changing(at) { &CHANGING[..] } else { &COLUMNS[..] };
+    let columns = if is_changing(at) { &CHANGE_COLUMNS[1..] } else { &COLUMNS[1..] };
+    table::render(app, at.cluster, columns, theme, area, buf);
+}
+
+/// Draws the share table with each node's color before its name.
+pub(crate) fn draw_share_table_with_colors(
+    app: &App,
+    at: &RenderContext<'_>,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let columns = if is_changing(at) { &CHANGE_COLUMNS[..] } else { &COLUMNS[..] };
     table::render(app, at.cluster, columns, theme, area, buf);
     for (row, uid) in buf.nodes_in(area) {
         let up = at.cluster.nodes.iter().any(|it| it.uid == uid && it.state() == NodeState::Up);
-        let color = if up { hue(at.cluster, &uid, theme, 1.0) } else { theme.alarm(1.0) };
+        let color = if up { hue(at.cluster, &uid, theme, 1.0) } else { theme.critical_color(1.0) };
         let swatch = Rect { x: row.x + 1, width: 2, ..row }.intersection(row);
         // Keep the color on the selected row, which is otherwise drawn in reverse video.
         buf.set_style(swatch, Style::new().fg(color).remove_modifier(Modifier::REVERSED));
@@ -132,40 +138,44 @@ pub(crate) fn nodes_in_colour(
 }
 
 /// Returns whether a running operation reports share changes.
-pub(crate) fn is_changing(at: &At<'_>) -> bool {
-    let moves = at.cluster.moves(at.shown);
-    moves.is_some_and(|moves| moves.under_way().any(|op| !op.nodes.is_empty()))
+pub(crate) fn is_changing(at: &RenderContext<'_>) -> bool {
+    let moves = at.cluster.operations(at.local_now);
+    moves.is_some_and(|moves| moves.in_progress().any(|op| !op.nodes.is_empty()))
 }
 
-fn zone(node: &Node, _: &At<'_>) -> (String, Level) {
-    (shorten(&node.seen.zone, NAME_MAX), Level::Ok)
+fn zone(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    (shorten(&node.view.zone, NAME_MAX), Severity::Ok)
 }
 
 /// Returns the symbol for a node's most important condition, or a space if there is none.
-pub(crate) fn mark(node: &Node, at: &At<'_>, share: Level) -> (&'static str, Level) {
+pub(crate) fn status_symbol(
+    node: &Node,
+    at: &RenderContext<'_>,
+    share: Severity,
+) -> (&'static str, Severity) {
     let state = match node.state() {
-        NodeState::Up => Level::Ok,
-        NodeState::Down => Level::Critical,
-        NodeState::Suspect => Level::Warn,
-        NodeState::Unknown | NodeState::Unspecified => Level::Unknown,
+        NodeState::Up => Severity::Ok,
+        NodeState::Down => Severity::Critical,
+        NodeState::Suspect => Severity::Warn,
+        NodeState::Unknown | NodeState::Unspecified => Severity::Unknown,
     };
     match state.max(share) {
-        Level::Ok if at.cluster.is_moving(node, at.shown) => (MOVING, Level::Ok),
-        Level::Ok => (" ", Level::Ok),
-        level if state > Level::Ok => (sign(state), level),
-        level if at.cluster.is_moving(node, at.shown) => (MOVING, level),
-        level => (sign(level), level),
+        Severity::Ok if at.cluster.is_moving(node, at.local_now) => (MOVING, Severity::Ok),
+        Severity::Ok => (" ", Severity::Ok),
+        level if state > Severity::Ok => (symbol(state), level),
+        level if at.cluster.is_moving(node, at.local_now) => (MOVING, level),
+        level => (symbol(level), level),
     }
 }
 
 /// Formats a share in percent. The `%` sign is omitted to keep the cells narrow.
-fn share(node: &Node, at: &At<'_>, of: fn(&MoveNode) -> f64) -> (String, Level) {
-    let change = at.cluster.change(&node.seen.name, at.shown);
-    let ratio = change.map_or(node.seen.share_ratio, of);
-    (number::share(ratio, at.cluster.nodes.len()), Level::Ok)
+fn share_cell(node: &Node, at: &RenderContext<'_>, of: fn(&MoveNode) -> f64) -> (String, Severity) {
+    let change = at.cluster.share_change(&node.view.name, at.local_now);
+    let ratio = change.map_or(node.view.share_ratio, of);
+    (number::share(ratio, at.cluster.nodes.len()), Severity::Ok)
 }
 
-fn waiting(node: &Node, at: &At<'_>) -> (String, Level) {
-    let change = at.cluster.change(&node.seen.name, at.shown);
-    (change.map_or_else(String::new, |it| it.waiting.to_string()), Level::Ok)
+fn pending_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
+    let change = at.cluster.share_change(&node.view.name, at.local_now);
+    (change.map_or_else(String::new, |it| it.waiting.to_string()), Severity::Ok)
 }

@@ -1,119 +1,129 @@
 //! Shares in a large cluster: a symbol per node, the distribution of deviations and the outliers.
 
-use super::holdings::{facts, partitions};
-use super::ring::{strip_title, subject, untold};
-use super::share_table::{mark, nodes};
+use super::holdings::{draw_partitions, node_summary};
+use super::ring::{draw_layout_pending, focused_node, strip_title};
+use super::share_table::{draw_share_table, status_symbol};
 use crate::app::App;
-use crate::state::{Level, Node};
+use crate::state::{Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::percent;
 use crate::view::text::{below, put, shorten, width};
-use crate::view::theme::{MOVING, SPARKS, Theme, sign};
-use crate::view::widgets::chrome::{boxes, lines};
-use crate::view::widgets::frame::Band;
+use crate::view::theme::{MOVING, SPARKS, Theme, symbol};
+use crate::view::widgets::chrome::{draw_lines, draw_panes};
+use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::ring_health;
-use crate::view::widgets::table::At;
+use crate::view::widgets::table::RenderContext;
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::collections::BTreeMap;
 
 /// The bucket boundaries of the deviation histogram.
-const EDGES: [f64; 6] = [-0.09, -0.06, -0.03, 0.03, 0.06, 0.09];
+const BUCKET_EDGES: [f64; 6] = [-0.09, -0.06, -0.03, 0.03, 0.06, 0.09];
 const LABELS: [&str; 7] = ["< -9%", "-9..-6", "-6..-3", "-3..+3", "+3..+6", "+6..+9", "> +9%"];
 
 /// Height of the histogram, in lines.
-const BARS: u16 = LABELS.len() as u16;
+const HISTOGRAM_HEIGHT: u16 = LABELS.len() as u16;
 
 /// Nodes closer than this to their fair share are drawn as a dot, so that outliers stand out.
-const FAIR: f64 = 0.025;
+const FAIR_TOLERANCE: f64 = 0.025;
 
 /// The deviation that one step of bar height represents.
 const STEP: f64 = 0.05;
 
 /// Number of symbols between spaces in the grid.
-const GROUP: usize = 10;
+const GROUP_SIZE: usize = 10;
 
 /// Draws the large-cluster ring view below the summary line.
-pub(crate) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(
+    app: &App,
+    at: &RenderContext<'_>,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let tall = body.height >= 28;
     let inner = body.width.saturating_sub(2);
-    let strip = if tall { ring_health::strip_wanted(at.cluster, inner).min(8) } else { 0 };
+    let strip = if tall { ring_health::strip_height(at.cluster, inner).min(8) } else { 0 };
     let free = body.height.saturating_sub(if tall { 5 } else { 4 } + strip);
-    let grid = Grid::fitting(at, usize::from(inner), if tall { 8 } else { 4 });
-    let rows = (grid.rows() as u16).min(free.saturating_sub(BARS + 2));
-    let list = if tall { BARS + 2 } else { BARS }.min(free.saturating_sub(rows));
-    let subject = subject(app);
-    let name = subject.map_or("", |node| node.seen.name.as_str());
+    let grid = NodeGrid::fit(at, usize::from(inner), if tall { 8 } else { 4 });
+    let rows = (grid.rows() as u16).min(free.saturating_sub(HISTOGRAM_HEIGHT + 2));
+    let list =
+        if tall { HISTOGRAM_HEIGHT + 2 } else { HISTOGRAM_HEIGHT }.min(free.saturating_sub(rows));
+    let subject = focused_node(app);
+    let name = subject.map_or("", |node| node.view.name.as_str());
     let held = format!("Partitions on {name}, fewest live replicas first");
     let mut bands = vec![
-        Band::one(grid.title(usize::from(inner).saturating_sub(4)), rows),
-        Band::two("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
+        PaneRow::one(grid.title(usize::from(inner).saturating_sub(4)), rows),
+        PaneRow::two("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
     ];
     if strip > 0 {
-        bands.push(Band::one(strip_title(at, body.width, strip), strip));
+        bands.push(PaneRow::one(strip_title(at, body.width, strip), strip));
     }
-    bands.push(Band::one(held, free.saturating_sub(rows + list)));
-    let inside = boxes(app, &bands, true, body, theme, buf);
+    bands.push(PaneRow::one(held, free.saturating_sub(rows + list)));
+    let inside = draw_panes(app, &bands, true, body, theme, buf);
     grid.draw(app, at, theme, inside[0], buf);
-    histogram(at, theme, inside[1], buf);
-    nodes(app, at, theme, inside[2], buf);
+    draw_histogram(at, theme, inside[1], buf);
+    draw_share_table(app, at, theme, inside[2], buf);
     let last = inside[inside.len() - 1];
     if strip > 0 {
-        ring_health::strip(at.cluster, theme, inside[3], buf);
+        ring_health::draw_strip(at.cluster, theme, inside[3], buf);
     }
     let (Some(ring), Some(node)) = (at.cluster.ring(), subject) else {
-        return untold(theme, last, buf);
+        return draw_layout_pending(theme, last, buf);
     };
-    let orders = ring.slot(&node.uid).map(|slot| ring.orders(slot)).unwrap_or_default();
-    let facts = facts(node, ring, &orders, at, usize::from(last.width));
+    let positions =
+        ring.slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
+    let facts = node_summary(node, ring, &positions, at, usize::from(last.width));
     // Space is tight here, so the partition list has priority over the node summary.
-    let said = usize::from(last.height.saturating_sub(4)).clamp(1, facts.len());
-    lines(&facts[..said], theme, last, buf);
-    partitions(node, ring, at, theme, below(last, said as u16), buf);
+    let summary_lines = usize::from(last.height.saturating_sub(4)).clamp(1, facts.len());
+    draw_lines(&facts[..summary_lines], theme, last, buf);
+    draw_partitions(node, ring, at, theme, below(last, summary_lines as u16), buf);
 }
 
 /// A grid with one symbol per node or group of nodes. Each zone starts on a new line.
-struct Grid<'a> {
+struct NodeGrid<'a> {
     zones: BTreeMap<&'a str, Vec<&'a Node>>,
     /// Number of nodes per symbol.
-    each: usize,
+    nodes_per_cell: usize,
     /// Number of symbols per line.
     per_line: usize,
     /// Width of the zone labels.
     label: usize,
 }
 
-impl<'a> Grid<'a> {
+impl<'a> NodeGrid<'a> {
     /// Builds the grid with the fewest nodes per symbol that fits in `lines` lines.
-    fn fitting(at: &At<'a>, room: usize, lines: usize) -> Self {
+    fn fit(at: &RenderContext<'a>, room: usize, lines: usize) -> Self {
         let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
         for node in &at.cluster.nodes {
-            zones.entry(&node.seen.zone).or_default().push(node);
+            zones.entry(&node.view.zone).or_default().push(node);
         }
-        let mut grid = Self { zones, each: 1, per_line: GROUP, label: 0 };
+        let mut grid = Self { zones, nodes_per_cell: 1, per_line: GROUP_SIZE, label: 0 };
         let labels = grid.zones.iter().map(|(zone, nodes)| width(&Self::label(zone, nodes)));
         grid.label = labels.max().unwrap_or(0) + 2;
-        grid.per_line = ((room.saturating_sub(grid.label + 2) + 1) / (GROUP + 1)).max(1) * GROUP;
+        grid.per_line =
+            ((room.saturating_sub(grid.label + 2) + 1) / (GROUP_SIZE + 1)).max(1) * GROUP_SIZE;
         while grid.rows() > lines.max(grid.zones.len()) {
-            grid.each += 1;
+            grid.nodes_per_cell += 1;
         }
         grid
     }
 
     fn rows(&self) -> usize {
-        let lines = |nodes: &Vec<&Node>| nodes.len().div_ceil(self.each).div_ceil(self.per_line);
+        let lines =
+            |nodes: &Vec<&Node>| nodes.len().div_ceil(self.nodes_per_cell).div_ceil(self.per_line);
         self.zones.values().map(lines).sum()
     }
 
     fn label(zone: &str, nodes: &[&Node]) -> String {
-        let share: f64 = nodes.iter().map(|node| node.seen.share_ratio).sum();
+        let share: f64 = nodes.iter().map(|node| node.view.share_ratio).sum();
         let up = nodes.iter().filter(|node| node.state() == NodeState::Up).count();
         format!("{} {:>5} {up}/{} up", shorten(zone, 12), percent(share), nodes.len())
     }
 
     fn title(&self, room: usize) -> String {
-        let what = match self.each {
+        let what = match self.nodes_per_cell {
             1 => "Nodes by zone".to_owned(),
             each => format!("Nodes by zone, cell = worst of {each}"),
         };
@@ -121,7 +131,14 @@ impl<'a> Grid<'a> {
         if width(&full) <= room { full } else { what }
     }
 
-    fn draw(&self, app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    fn draw(
+        &self,
+        app: &App,
+        at: &RenderContext<'_>,
+        theme: &Theme,
+        area: Rect,
+        buf: &mut Canvas<'_>,
+    ) {
         let mut y = area.y;
         let fits = self.rows() <= usize::from(area.height);
         for (at_zone, (zone, nodes)) in self.zones.iter().enumerate() {
@@ -131,12 +148,12 @@ impl<'a> Grid<'a> {
                 return;
             }
             put(buf, area, area.x + 1, y, &Self::label(zone, nodes), Style::new());
-            let cells: Vec<&[&Node]> = nodes.chunks(self.each).collect();
+            let cells: Vec<&[&Node]> = nodes.chunks(self.nodes_per_cell).collect();
             for line in cells.chunks(self.per_line) {
                 let start = area.x + 1 + self.label as u16;
                 for (place, cell) in line.iter().enumerate() {
-                    let x = start + (place + place / GROUP) as u16;
-                    let (sign, style) = cell_sign(app, cell, at, theme);
+                    let x = start + (place + place / GROUP_SIZE) as u16;
+                    let (sign, style) = cell_symbol(app, cell, at, theme);
                     put(buf, area, x, y, sign, style);
                 }
                 y += 1;
@@ -146,40 +163,45 @@ impl<'a> Grid<'a> {
 }
 
 /// Returns the symbol for the worst of `nodes`, in reverse video if one of them is selected.
-fn cell_sign(app: &App, nodes: &[&Node], at: &At<'_>, theme: &Theme) -> (&'static str, Style) {
-    let Some(worst) = nodes.iter().max_by_key(|node| node.unfairness()) else {
+fn cell_symbol(
+    app: &App,
+    nodes: &[&Node],
+    at: &RenderContext<'_>,
+    theme: &Theme,
+) -> (&'static str, Style) {
+    let Some(worst) = nodes.iter().max_by_key(|node| node.imbalance_rank()) else {
         return (" ", Style::new());
     };
-    let (special, level) = mark(worst, at, Level::Ok);
-    let level = level.max(worst.share_level());
+    let (special, level) = status_symbol(worst, at, Severity::Ok);
+    let level = level.max(worst.share_severity());
     // Almost every node sends data to a joining node, so only receivers are marked.
-    let gets = |node: &&Node| {
-        let change = at.cluster.change(&node.seen.name, at.shown);
-        node.is_passing() || change.is_some_and(|change| change.waiting > 0)
+    let is_receiving = |node: &&Node| {
+        let change = at.cluster.share_change(&node.view.name, at.local_now);
+        node.is_joining_or_leaving() || change.is_some_and(|change| change.waiting > 0)
     };
     let sign = match special {
-        " " | MOVING if nodes.iter().any(gets) => MOVING,
-        " " | MOVING => height(worst),
+        " " | MOVING if nodes.iter().any(is_receiving) => MOVING,
+        " " | MOVING => deviation_symbol(worst),
         special => special,
     };
-    let style = if sign == "·" { theme.dim() } else { theme.level(level) };
+    let style = if sign == "·" { theme.dim() } else { theme.severity_style(level) };
     let selected = nodes.iter().any(|node| app.selected.as_ref() == Some(&node.uid));
     (sign, if selected { style.patch(theme.reversed()) } else { style })
 }
 
-fn height(node: &Node) -> &'static str {
+fn deviation_symbol(node: &Node) -> &'static str {
     match node.deviation() {
-        None => sign(Level::Unknown),
-        Some(by) if by.abs() < FAIR => "·",
+        None => symbol(Severity::Unknown),
+        Some(by) if by.abs() < FAIR_TOLERANCE => "·",
         // The lowest bar is three steps below the fair share.
         Some(by) => SPARKS[((by / STEP).round() + 3.0).clamp(0.0, 7.0) as usize],
     }
 }
 
-fn histogram(at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_histogram(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let mut count = [0; LABELS.len()];
     for by in at.cluster.nodes.iter().filter_map(Node::deviation) {
-        count[EDGES.iter().filter(|edge| by >= **edge).count()] += 1;
+        count[BUCKET_EDGES.iter().filter(|edge| by >= **edge).count()] += 1;
     }
     let most = count.iter().copied().max().unwrap_or(0).max(1);
     let digits = most.to_string().len();

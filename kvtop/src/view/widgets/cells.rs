@@ -1,100 +1,104 @@
 //! Table cells for a node's state, share and lag.
 
-use super::table::At;
-use crate::state::{Lag, Level, Millis, Node};
+use super::table::RenderContext;
+use crate::state::{Lag, Millis, Node, Severity};
 use crate::view::number::{UNKNOWN, count, deviation, duration};
-use crate::view::theme::{MOVING, sign};
+use crate::view::theme::{MOVING, symbol};
 use proto::v1::{Membership, NodeState};
 
 /// Half the width of the deviation bar. It represents a deviation of 25%.
 pub(crate) const BAR_HALF: usize = 4;
 
 /// Formats a node's state, including how long it has been down or suspect.
-pub(crate) fn state(node: &Node, now: Millis) -> (String, Level) {
-    let since = || duration(now.saturating_sub(node.seen.since_ms));
+pub(crate) fn state(node: &Node, now: Millis) -> (String, Severity) {
+    let since = || duration(now.saturating_sub(node.view.since_ms));
     let (text, level) = match node.state() {
-        NodeState::Down => (format!("down {}", since()), Level::Critical),
-        NodeState::Unknown | NodeState::Unspecified => {
-            ("never seen".to_owned(), Level::Unknown)
-        }
-        NodeState::Suspect => (format!("suspect {}", since()), Level::Warn),
-        NodeState::Up if node.lost_data() => ("up, syncing".to_owned(), Level::Warn),
-        NodeState::Up if node.is_full() => ("up, disk full".to_owned(), Level::Warn),
+        NodeState::Down => (format!("down {}", since()), Severity::Critical),
+        NodeState::Unknown | NodeState::Unspecified => ("never seen".to_owned(), Severity::Unknown),
+        NodeState::Suspect => (format!("suspect {}", since()), Severity::Warn),
+        NodeState::Up if node.has_lost_data() => ("up, syncing".to_owned(), Severity::Warn),
+        NodeState::Up if node.is_disk_full() => ("up, disk full".to_owned(), Severity::Warn),
         NodeState::Up if node.ring_differs => {
-            let depth = node.seen.layout.as_ref().map_or(0, |layout| layout.depth);
-            (format!("up, ring {depth}"), Level::Warn)
+            let depth = node.view.layout.as_ref().map_or(0, |layout| layout.depth);
+            (format!("up, ring {depth}"), Severity::Warn)
         }
         NodeState::Up if bad_records(node) > 0 => {
-            (format!("up, {} corrupt records", count(bad_records(node))), Level::Warn)
+            (format!("up, {} corrupt records", count(bad_records(node))), Severity::Warn)
         }
-        NodeState::Up => (format!("up{}", passing(node)), Level::Ok),
+        NodeState::Up => (format!("up{}", membership_suffix(node)), Severity::Ok),
     };
-    let mark = if text.starts_with("up, ") && level == Level::Ok { MOVING } else { sign(level) };
+    let mark =
+        if text.starts_with("up, ") && level == Severity::Ok { MOVING } else { symbol(level) };
     (format!("{mark} {text}"), level)
 }
 
 /// Returns the suffix for a node that is joining, leaving or draining.
-fn passing(node: &Node) -> String {
+fn membership_suffix(node: &Node) -> String {
     let word = match node.membership() {
         Membership::Joining => ", joining",
         Membership::Leaving => ", leaving",
         Membership::Member | Membership::Unspecified => "",
     };
-    let draining = if node.seen.draining { ", draining" } else { "" };
+    let draining = if node.view.draining { ", draining" } else { "" };
     format!("{word}{draining}")
 }
 
-pub(crate) fn dev(node: &Node, _: &At<'_>) -> (String, Level) {
+pub(crate) fn deviation_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let text = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
-    marked(text, node.share_level())
+    with_symbol(text, node.share_severity())
 }
 
 /// Formats a lag as `0`, `3m12s`, `3m12s+` for a lower bound, or `?`.
-pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
+pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
-        Lag::Nothing => "0".into(),
+        Lag::InSync => "0".into(),
         Lag::Since { at_ms, more } => {
             let more = if more { "+" } else { "" };
             duration(now.saturating_sub(at_ms)) + more
         }
     };
-    (text, lag.level(now))
+    (text, lag.severity(now))
 }
 
 /// Formats whether the node is safe to stop and, if not, how many partitions would lose quorum.
-pub(crate) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
-    match at.cluster.safety(&node.seen.name, at.shown) {
-        None => (UNKNOWN.into(), Level::Unknown),
-        Some(safety) if safety.down => ("-".into(), Level::Ok),
-        Some(safety) if safety.safe => ("yes".into(), Level::Ok),
-        Some(safety) => (format!("no: {}", count(u64::from(safety.partitions))), Level::Warn),
+pub(crate) fn safe_to_stop_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
+    match at.cluster.safety(&node.view.name, at.local_now) {
+        None => (UNKNOWN.into(), Severity::Unknown),
+        Some(safety) if safety.down => ("-".into(), Severity::Ok),
+        Some(safety) if safety.safe => ("yes".into(), Severity::Ok),
+        Some(safety) => (format!("no: {}", count(u64::from(safety.partitions))), Severity::Warn),
     }
 }
 
 /// Formats the time since the node was last verified in sync with its worst peer.
-pub(crate) fn checked(node: &Node, at: &At<'_>) -> (String, Level) {
+pub(crate) fn checked_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let age = node.checked_at().map(|then| duration(at.now.saturating_sub(then)));
-    (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_level(at.now))
+    (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_severity(at.now))
 }
 
 /// Returns the number of hints that a node holds for other nodes.
-pub(crate) fn kept(stats: &proto::v1::NodeStats) -> u64 {
+pub(crate) fn hint_count(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
 /// The column that shows whether a node is safe to stop.
-pub(crate) const STOP: super::table::Column =
-    super::table::Column { title: "stop?", rank: 2, least: 5, right: false, cell: stop };
+pub(crate) const STOP_COLUMN: super::table::Column = super::table::Column {
+    title: "stop?",
+    rank: 2,
+    min_width: 5,
+    align_right: false,
+    cell: safe_to_stop_cell,
+};
 
 /// Appends the severity symbol, or a space if there is none, so that numbers stay aligned.
-pub(crate) fn marked(text: String, level: Level) -> (String, Level) {
-    let mark = if level == Level::Ok { " " } else { sign(level) };
+pub(crate) fn with_symbol(text: String, level: Severity) -> (String, Severity) {
+    let mark = if level == Severity::Ok { " " } else { symbol(level) };
     (format!("{text} {mark}"), level)
 }
 
 /// Returns a bar for the node's deviation from its fair share, such as `██▌┊     `.
-pub(crate) fn bar(node: &Node) -> String {
+pub(crate) fn deviation_bar(node: &Node) -> String {
     let Some(deviation) = node.deviation() else {
         return UNKNOWN.into();
     };
@@ -112,5 +116,5 @@ pub(crate) fn bar(node: &Node) -> String {
 }
 
 fn bad_records(node: &Node) -> u64 {
-    node.seen.stats.as_ref().map_or(0, |stats| stats.bad_records)
+    node.view.stats.as_ref().map_or(0, |stats| stats.bad_records)
 }

@@ -1,8 +1,8 @@
 //! A time series chart with two values and four levels per cell.
 
 use crate::app::App;
-use crate::event::Target;
-use crate::state::{Level, Millis, Slices, Window};
+use crate::event::ClickTarget;
+use crate::state::{Millis, Severity, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::clock;
 use crate::view::text::{put, shorten, width};
@@ -10,11 +10,12 @@ use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
 /// The resolution of a braille cell: two values across and four levels high.
-const VALUES: usize = 2;
-const STEPS: usize = 4;
+const VALUES_PER_CELL: usize = 2;
+const LEVELS_PER_CELL: usize = 4;
 
 /// The braille dot bits for the left and right column, from bottom to top.
-const DOTS: [[u32; STEPS]; VALUES] = [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
+const DOTS: [[u32; LEVELS_PER_CELL]; VALUES_PER_CELL] =
+    [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
 
 /// Scale factor that leaves room above the maximum, so that a constant series does not fill the
 /// pane.
@@ -25,19 +26,19 @@ pub(crate) struct Chart {
     /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
     /// A second series that never exceeds the first. The area under it is drawn brighter.
-    pub(crate) within: Vec<Option<f64>>,
+    pub(crate) inner_values: Vec<Option<f64>>,
     /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
-    pub(crate) top: Option<f64>,
-    pub(crate) level: Level,
+    pub(crate) y_max: Option<f64>,
+    pub(crate) severity: Severity,
 }
 
 /// Divides a time window into the slices for a chart that is `columns` wide.
 pub(crate) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
-    Slices { end, span, columns: usize::from(columns) * VALUES }
+    Slices { end, span, columns: usize::from(columns) * VALUES_PER_CELL }
 }
 
 /// Describes the time window that charts show.
-pub(crate) fn when(app: &App) -> String {
+pub(crate) fn window_label(app: &App) -> String {
     match app.range() {
         Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
         None => format!("last {} min", app.span() / 60_000),
@@ -46,7 +47,7 @@ pub(crate) fn when(app: &App) -> String {
 
 impl Chart {
     /// Returns the largest finite value.
-    pub(crate) fn most(&self) -> Option<f64> {
+    pub(crate) fn max_value(&self) -> Option<f64> {
         self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
     }
 
@@ -63,8 +64,8 @@ impl Chart {
         if area.is_empty() {
             return;
         }
-        let steps = usize::from(area.height) * STEPS;
-        let top = self.top.or(self.most().map(|most| most * HEADROOM));
+        let steps = usize::from(area.height) * LEVELS_PER_CELL;
+        let top = self.y_max.or(self.max_value().map(|most| most * HEADROOM));
         let top = top.filter(|top| *top > 0.0).unwrap_or(1.0);
         let height = |value: &Option<f64>| {
             let known = value.filter(|value| value.is_finite());
@@ -73,16 +74,18 @@ impl Chart {
         let of = |series: &[Option<f64>], at: usize| series.get(at).map_or(0, height);
         for column in 0..usize::from(area.width) {
             let x = area.x + column as u16;
-            let pair = [0, 1].map(|side| of(&self.values, VALUES * column + side));
-            let within = [0, 1].map(|side| of(&self.within, VALUES * column + side));
-            let moment = Self::moment(slices, column);
-            let next = Self::moment(slices, column + 1);
+            let pair = [0, 1].map(|side| of(&self.values, VALUES_PER_CELL * column + side));
+            let within = [0, 1].map(|side| of(&self.inner_values, VALUES_PER_CELL * column + side));
+            let moment = Self::column_time(slices, column);
+            let next = Self::column_time(slices, column + 1);
             let here = marked.0 < slices.end && next > marked.0 && moment <= marked.1;
             for row in 0..usize::from(area.height) {
-                let below = STEPS * (usize::from(area.height) - row - 1);
-                let sign = braille(pair.map(|height| height.saturating_sub(below).min(STEPS)));
-                let bright = self.within.is_empty() || within.iter().any(|height| *height > below);
-                let style = theme.chart(self.level, bright);
+                let below = LEVELS_PER_CELL * (usize::from(area.height) - row - 1);
+                let sign =
+                    braille(pair.map(|height| height.saturating_sub(below).min(LEVELS_PER_CELL)));
+                let bright =
+                    self.inner_values.is_empty() || within.iter().any(|height| *height > below);
+                let style = theme.chart(self.severity, bright);
                 let y = area.y + row as u16;
                 match (sign, here) {
                     (None, false) => {}
@@ -95,12 +98,12 @@ impl Chart {
                     }
                 }
             }
-            buf.spot(Rect { x, width: 1, ..area }, Target::Moment(moment));
+            buf.add_click_region(Rect { x, width: 1, ..area }, ClickTarget::Time(moment));
         }
     }
 
-    fn moment(slices: Slices, column: usize) -> Millis {
-        let columns = (slices.columns / VALUES).max(1);
+    fn column_time(slices: Slices, column: usize) -> Millis {
+        let columns = (slices.columns / VALUES_PER_CELL).max(1);
         let back = slices.span * columns.saturating_sub(column) as u64 / columns as u64;
         slices.end.saturating_sub(back)
     }
@@ -108,7 +111,7 @@ impl Chart {
 
 /// Returns the braille character with the given dot heights on the left and right, or `None` if
 /// both are zero.
-fn braille(heights: [usize; VALUES]) -> Option<char> {
+fn braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
     let dots = heights.iter().zip(DOTS).flat_map(|(height, dots)| dots.into_iter().take(*height));
     let dots = dots.fold(0, |all, dot| all | dot);
     (dots > 0).then(|| char::from_u32(0x2800 + dots)).flatten()
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_has_as_many_dots_as_its_values_are_high() {
+    fn braille_dots_match_value_heights() {
         assert_eq!(braille([0, 0]), None);
         assert_eq!(braille([1, 0]), Some('⡀'));
         assert_eq!(braille([4, 4]), Some('⣿'));
@@ -135,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_moments_from_the_oldest_to_now() {
+    fn columns_map_to_times_from_oldest_to_newest() {
         let slices = slices(Window { end: 100_000, span: 50_000 }, 10);
         assert_eq!(slices.columns, 20);
-        let moments = [0, 5, 10].map(|column| Chart::moment(slices, column));
+        let moments = [0, 5, 10].map(|column| Chart::column_time(slices, column));
         assert_eq!(moments, [50_000, 75_000, 100_000]);
     }
 }

@@ -1,12 +1,12 @@
 //! The parts that all screens share: header, tabs, health summary, key hints and small layouts.
 
-use super::frame::{self, Band};
-use super::table::At;
+use super::frame::{self, PaneRow};
+use super::table::RenderContext;
 use super::{header, health_summary};
-use crate::app::{App, Rights, Screen};
-use crate::event::Target;
+use crate::app::{App, Permissions, Screen};
+use crate::event::ClickTarget;
 use crate::keymap::{Action, BINDINGS};
-use crate::state::{Cluster, Level};
+use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::interval;
 use crate::view::text::{below, fade, put, shorten, width};
@@ -15,7 +15,7 @@ use ratatui_core::layout::Rect;
 
 /// The layout size class of the terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum SizeClass {
     /// Only a few words about the most important fact.
     Tiny,
     /// Plain lines without borders.
@@ -25,8 +25,8 @@ pub(crate) enum Room {
     Full,
 }
 
-impl Room {
-    pub(crate) fn of(area: Rect) -> Self {
+impl SizeClass {
+    pub(crate) fn from_area(area: Rect) -> Self {
         match (area.width, area.height) {
             (..30, _) | (_, ..6) => Self::Tiny,
             (..50, _) | (_, ..12) => Self::Brief,
@@ -37,75 +37,79 @@ impl Room {
 }
 
 /// Lines of text, each with the severity that determines its style.
-pub(crate) type Said = Vec<(String, Level)>;
+pub(crate) type TextLines = Vec<(String, Severity)>;
 
 /// Draws a short health summary, followed by the lines that `content` returns. Lines that do not
 /// fit are omitted.
-pub(crate) fn tiny(
+pub(crate) fn draw_tiny(
     app: &App,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
-    say: impl FnOnce(&At<'_>) -> Said,
+    content: impl FnOnce(&RenderContext<'_>) -> TextLines,
 ) {
     let room = usize::from(area.width);
-    let (level, glance) = health_summary::glance(app, room);
-    put(buf, area, area.x, area.y, &glance, theme.level(level).patch(theme.bold()));
+    let (level, glance) = health_summary::short_summary(app, room);
+    put(buf, area, area.x, area.y, &glance, theme.severity_style(level).patch(theme.bold()));
     let Some(cluster) = app.cluster() else { return };
     let rest = below(area, 1);
-    let said = say(&At::of(app, cluster));
+    let text_lines = content(&RenderContext::new(app, cluster));
     for (y, (text, level)) in
-        (rest.y..rest.bottom()).zip(said.iter().filter(|(text, _)| width(text) <= room))
+        (rest.y..rest.bottom()).zip(text_lines.iter().filter(|(text, _)| width(text) <= room))
     {
-        put(buf, rest, rest.x, y, text, theme.level(*level));
+        put(buf, rest, rest.x, y, text, theme.severity_style(*level));
     }
-    outdated(app, rest, buf);
+    dim_if_stale(app, rest, buf);
 }
 
 /// Draws the header and, if `with_health` is set, the health headline. `paint` draws the rest.
-pub(crate) fn brief(
+pub(crate) fn draw_brief(
     app: &App,
     theme: &Theme,
     area: Rect,
-    judged: bool,
+    with_health: bool,
     buf: &mut Canvas<'_>,
-    paint: impl FnOnce(&At<'_>, Rect, &mut Canvas<'_>),
+    paint: impl FnOnce(&RenderContext<'_>, Rect, &mut Canvas<'_>),
 ) {
     header::render(app, theme, area, buf);
-    let said =
-        health_summary::lines(app, theme, usize::from(area.width), [usize::from(judged), 0, 0]);
+    let text_lines = health_summary::lines(
+        app,
+        theme,
+        usize::from(area.width),
+        [usize::from(with_health), 0, 0],
+    );
     let rest = below(area, 1);
-    let rest = below(rest, health_summary::draw(&said, rest, buf));
+    let rest = below(rest, health_summary::draw(&text_lines, rest, buf));
     let Some(cluster) = app.cluster() else { return };
-    paint(&At::of(app, cluster), rest, buf);
-    outdated(app, rest, buf);
+    paint(&RenderContext::new(app, cluster), rest, buf);
+    dim_if_stale(app, rest, buf);
 }
 
 /// Draws the header, the health headline and a single pane that `paint` fills.
-pub(crate) fn pane(
+pub(crate) fn draw_single_pane(
     app: &App,
     theme: &Theme,
     area: Rect,
     title: &str,
     buf: &mut Canvas<'_>,
-    paint: impl FnOnce(&At<'_>, Rect, &mut Canvas<'_>),
+    paint: impl FnOnce(&RenderContext<'_>, Rect, &mut Canvas<'_>),
 ) {
-    let Some((cluster, body)) = top(app, theme, area, false, [1, 0, 0], buf) else {
+    let Some((cluster, body)) = draw_top(app, theme, area, false, [1, 0, 0], buf) else {
         return;
     };
-    let bands = [Band::one(title, body.height.saturating_sub(2))];
-    let inside = boxes(app, &bands, false, body, theme, buf);
-    paint(&At::of(app, cluster), inside[0], buf);
-    outdated(app, body, buf);
+    let bands = [PaneRow::one(title, body.height.saturating_sub(2))];
+    let inside = draw_panes(app, &bands, false, body, theme, buf);
+    paint(&RenderContext::new(app, cluster), inside[0], buf);
+    dim_if_stale(app, body, buf);
 }
 
 /// Returns the title of a node list, including its sort order and active filter. `default_order`
 /// describes the order used when the user has not chosen one.
-pub(crate) fn order(app: &App, what: &str, by_itself: &str) -> String {
+pub(crate) fn list_title(app: &App, what: &str, default_order: &str) -> String {
     let order = match (app.sort, app.reversed) {
-        (None, false) => by_itself.to_owned(),
-        (None, true) => format!("{by_itself} (reversed)"),
-        (Some(sort), _) => format!("by {}", sort.head()),
+        (None, false) => default_order.to_owned(),
+        (None, true) => format!("{default_order} (reversed)"),
+        (Some(sort), _) => format!("by {}", sort.header()),
     };
     let all = app.cluster().map_or(0, |cluster| cluster.nodes.len());
     match app.filter.is_empty() {
@@ -117,16 +121,21 @@ pub(crate) fn order(app: &App, what: &str, by_itself: &str) -> String {
 }
 
 /// Draws lines of text with a left margin of one column.
-pub(crate) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn draw_lines(
+    lines: &[(String, Severity)],
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let room = usize::from(area.width).saturating_sub(2);
     for (y, (text, level)) in (area.y..area.bottom()).zip(lines) {
-        put(buf, area, area.x + 1, y, &shorten(text, room), theme.level(*level));
+        put(buf, area, area.x + 1, y, &shorten(text, room), theme.severity_style(*level));
     }
 }
 
 /// Draws the header and the health summary. Returns the cluster and the remaining area, or `None`
 /// if no sample has arrived yet.
-pub(crate) fn top<'a>(
+pub(crate) fn draw_top<'a>(
     app: &'a App,
     theme: &Theme,
     area: Rect,
@@ -137,33 +146,36 @@ pub(crate) fn top<'a>(
     header::render(app, theme, area, buf);
     let mut rest = below(area, 1);
     if with_tabs {
-        tabs(app, theme, rest, buf);
+        draw_tabs(app, theme, rest, buf);
         rest = below(rest, 1);
     }
-    let said = health_summary::lines(app, theme, usize::from(area.width), lines);
-    let rest = below(rest, health_summary::draw(&said, rest, buf));
+    let text_lines = health_summary::lines(app, theme, usize::from(area.width), lines);
+    let rest = below(rest, health_summary::draw(&text_lines, rest, buf));
     let Some(cluster) = app.cluster() else {
-        let keys = hints(app, usize::from(area.width), with_tabs);
+        let keys = key_hints(app, usize::from(area.width), with_tabs);
         put(buf, area, area.x, area.bottom() - 1, &keys, theme.dim());
         return None;
     };
     Some((cluster, rest))
 }
 
-pub(crate) fn boxes(
+pub(crate) fn draw_panes(
     app: &App,
-    bands: &[Band],
+    bands: &[PaneRow],
     with_tabs: bool,
     body: Rect,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
-    debug_assert!(frame::height(bands) <= body.height, "the panes must fit in the available height");
-    frame::draw(body, bands, &hints(app, usize::from(body.width), with_tabs), theme, buf)
+    debug_assert!(
+        frame::height(bands) <= body.height,
+        "the panes must fit in the available height"
+    );
+    frame::draw(body, bands, &key_hints(app, usize::from(body.width), with_tabs), theme, buf)
 }
 
 /// Draws the view tabs in the first line of `area`, with the active tab in brackets.
-pub(crate) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let open = |screens: &[Screen]| screens.contains(&app.screen);
     let views = [
         ("1Overview", Action::Overview, open(&[Screen::Overview])),
@@ -183,21 +195,21 @@ pub(crate) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
             false => (format!(" {name} "), theme.dim()),
         };
         let end = put(buf, area, x, area.y, &text, style);
-        buf.spot(Rect::new(x, area.y, end - x, 1), Target::Key(action));
+        buf.add_click_region(Rect::new(x, area.y, end - x, 1), ClickTarget::Key(action));
         x = end + 1;
     }
 }
 
 /// Dims the body if the data is stale. The header and the health summary stay undimmed.
-pub(crate) fn outdated(app: &App, body: Rect, buf: &mut Canvas<'_>) {
-    if app.stale() {
+pub(crate) fn dim_if_stale(app: &App, body: Rect, buf: &mut Canvas<'_>) {
+    if app.is_stale() {
         fade(body, buf);
     }
 }
 
 /// Returns as many of the most important key hints as fit in `room` columns. The keys that switch
 /// views are included only if there is no tab bar.
-pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
+pub(crate) fn key_hints(app: &App, room: usize, with_tabs: bool) -> String {
     let is_open = |action| {
         let views = [
             (Action::Overview, Screen::Overview),
@@ -211,10 +223,10 @@ pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
         ];
         views.into_iter().find(|(view, _)| *view == action).map(|(_, it)| it == app.screen)
     };
-    let mut wanted: Vec<(usize, String)> = Vec::new();
-    for (place, binding) in BINDINGS.iter().enumerate().filter(|(_, it)| !it.hint.is_empty()) {
+    let mut candidates: Vec<(usize, String)> = Vec::new();
+    for (index, binding) in BINDINGS.iter().enumerate().filter(|(_, it)| !it.hint.is_empty()) {
         let hint = match binding.action {
-            Action::Admin if !matches!(app.rights, Rights::Admin { .. }) => continue,
+            Action::Admin if !matches!(app.permissions, Permissions::Admin { .. }) => continue,
             action if is_open(action).is_some_and(|open| open || with_tabs) => continue,
             Action::Enter if app.screen == Screen::Node => "Esc back".to_owned(),
             Action::Enter if app.screen == Screen::Moves => continue,
@@ -226,26 +238,26 @@ pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
             Action::Slower => format!("{} {}", binding.hint, interval(app.interval)),
             _ => binding.hint.to_owned(),
         };
-        wanted.push((place, hint));
+        candidates.push((index, hint));
     }
     // Help and quit have the highest priority. The keys that are least needed are dropped first.
-    let rank = |place: usize| match BINDINGS[place].action {
+    let rank = |index: usize| match BINDINGS[index].action {
         Action::Help | Action::Quit => 0,
         Action::Slower => 4,
         Action::Pause | Action::Back | Action::Command => 3,
         action if is_open(action).is_some() => 2,
         _ => 1,
     };
-    proto::sort::by_key(&mut wanted, |(place, _)| rank(*place));
+    proto::sort::by_key(&mut candidates, |(index, _)| rank(*index));
     let mut taken: Vec<(usize, String)> = Vec::new();
     let mut length = 0;
-    for (place, hint) in wanted {
+    for (index, hint) in candidates {
         let longer = length + width(&hint) + 2;
         if longer + 4 <= room {
             length = longer;
-            taken.push((place, hint));
+            taken.push((index, hint));
         }
     }
-    proto::sort::by_key(&mut taken, |(place, _)| *place);
+    proto::sort::by_key(&mut taken, |(index, _)| *index);
     taken.into_iter().map(|(_, hint)| hint).collect::<Vec<_>>().join("  ")
 }

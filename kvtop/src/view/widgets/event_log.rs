@@ -1,10 +1,10 @@
 //! The list of events, newest first.
 
-use crate::state::{Cluster, Entry};
+use crate::state::{Cluster, LogEntry};
 use crate::view::canvas::Canvas;
 use crate::view::number::clock;
 use crate::view::text::{put, shorten, width};
-use crate::view::theme::{Theme, sign};
+use crate::view::theme::{Theme, symbol};
 use ratatui_core::layout::Rect;
 
 /// Maximum number of reporting nodes listed by name. For more nodes, only the count is shown.
@@ -12,18 +12,31 @@ const NAMES_MAX: usize = 4;
 
 /// Draws as many log entries as fit, newest first.
 pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    for (y, entry) in (area.y..area.bottom()).zip(cluster.log.newest()) {
-        let head = format!("{}  {}", clock(entry.at_ms), sign(entry.level));
-        line(entry, &head, theme, Rect { y, height: 1, ..area }, buf);
+    for (y, entry) in (area.y..area.bottom()).zip(cluster.log.newest_first()) {
+        let head = format!("{}  {}", clock(entry.at_ms), symbol(entry.severity));
+        draw_entry(entry, &head, theme, Rect { y, height: 1, ..area }, buf);
     }
 }
 
 /// Draws one entry after the prefix `head`. The reporting nodes are appended if they fit, because
 /// an event is often about the node that reported it.
-pub(crate) fn line(entry: &Entry, head: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn draw_entry(
+    entry: &LogEntry,
+    head: &str,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let room = usize::from(area.width).saturating_sub(2);
     let text = format!("{head}  {}", entry.text);
-    let end = put(buf, area, area.x + 1, area.y, &shorten(&text, room), theme.level(entry.level));
+    let end = put(
+        buf,
+        area,
+        area.x + 1,
+        area.y,
+        &shorten(&text, room),
+        theme.severity_style(entry.severity),
+    );
     let seen_by = match entry.seen_by.as_slice() {
         [] => String::new(),
         few if few.len() <= NAMES_MAX => format!("({})", few.join(" ")),

@@ -8,14 +8,14 @@ use ratatui_core::style::Style;
 
 /// A row of panes, with their titles and inner height.
 #[derive(Debug)]
-pub(crate) struct Band {
+pub(crate) struct PaneRow {
     pub(crate) titles: Vec<String>,
     pub(crate) height: u16,
     /// The inner width of the left pane in a row of two. Defaults to half of the total width.
     left: Option<u16>,
 }
 
-impl Band {
+impl PaneRow {
     pub(crate) fn one(title: impl Into<String>, height: u16) -> Self {
         Self { titles: vec![title.into()], height, left: None }
     }
@@ -30,12 +30,12 @@ impl Band {
     }
 
     /// Sets the inner width of the left pane.
-    pub(crate) fn with_left(self, columns: u16) -> Self {
+    pub(crate) fn with_left_width(self, columns: u16) -> Self {
         Self { left: Some(columns), ..self }
     }
 
     /// Returns the x positions of the borders between the panes.
-    fn middles(&self, area: Rect) -> Vec<u16> {
+    fn dividers(&self, area: Rect) -> Vec<u16> {
         let boxes = self.titles.len().max(1) as u16;
         let middle = |at: u16| match self.left {
             Some(columns) if boxes == 2 => columns.saturating_add(1),
@@ -46,7 +46,7 @@ impl Band {
 }
 
 /// Returns the total height of `bands`, including borders.
-pub(crate) fn height(bands: &[Band]) -> u16 {
+pub(crate) fn height(bands: &[PaneRow]) -> u16 {
     bands.iter().map(|band| band.height + 1).sum::<u16>() + 1
 }
 
@@ -54,52 +54,52 @@ pub(crate) fn height(bands: &[Band]) -> u16 {
 /// left to right and top to bottom.
 pub(crate) fn draw(
     area: Rect,
-    bands: &[Band],
+    bands: &[PaneRow],
     foot: &str,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
     let mut inside = Vec::new();
     let mut y = area.y;
-    let mut above: Option<&Band> = None;
+    let mut above: Option<&PaneRow> = None;
     for band in bands {
-        rule(area, y, above, Some(band), theme, buf);
-        titles(area, y, &band.titles, &band.middles(area), theme.bold(), buf);
-        sides(area, y + 1, band, theme, buf);
-        inside.extend(insides(area, y + 1, band));
+        draw_horizontal_border(area, y, above, Some(band), theme, buf);
+        draw_titles(area, y, &band.titles, &band.dividers(area), theme.bold(), buf);
+        draw_vertical_borders(area, y + 1, band, theme, buf);
+        inside.extend(inner_areas(area, y + 1, band));
         y += band.height + 1;
         above = Some(band);
     }
-    rule(area, y, above, None, theme, buf);
-    titles(area, y, &[foot.to_owned()], &[], theme.dim(), buf);
+    draw_horizontal_border(area, y, above, None, theme, buf);
+    draw_titles(area, y, &[foot.to_owned()], &[], theme.dim(), buf);
     inside
 }
 
-fn insides(area: Rect, y: u16, band: &Band) -> Vec<Rect> {
+fn inner_areas(area: Rect, y: u16, band: &PaneRow) -> Vec<Rect> {
     let boxed = |from: u16, to: u16| {
         Rect::new(from, y, to.saturating_sub(from), band.height).intersection(area)
     };
-    let middles = band.middles(area);
+    let middles = band.dividers(area);
     let starts = [area.x].into_iter().chain(middles.iter().copied());
     let ends = middles.iter().copied().chain([area.right().saturating_sub(1)]);
     starts.zip(ends).map(|(from, to)| boxed(from + 1, to)).collect()
 }
 
-fn sides(area: Rect, y: u16, band: &Band, theme: &Theme, buf: &mut Canvas<'_>) {
+fn draw_vertical_borders(area: Rect, y: u16, band: &PaneRow, theme: &Theme, buf: &mut Canvas<'_>) {
     for y in y..y + band.height {
         put(buf, area, area.x, y, "│", theme.dim());
         put(buf, area, area.right().saturating_sub(1), y, "│", theme.dim());
-        for middle in band.middles(area) {
+        for middle in band.dividers(area) {
             put(buf, area, middle, y, "│", theme.dim());
         }
     }
 }
 
-fn rule(
+fn draw_horizontal_border(
     area: Rect,
     y: u16,
-    above: Option<&Band>,
-    below: Option<&Band>,
+    above: Option<&PaneRow>,
+    below: Option<&PaneRow>,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) {
@@ -110,7 +110,7 @@ fn rule(
     };
     put(buf, area, area.x, y, &"─".repeat(usize::from(area.width)), theme.dim());
     put(buf, area, area.x, y, left, theme.dim());
-    let middles = |band: Option<&Band>| band.map(|band| band.middles(area)).unwrap_or_default();
+    let middles = |band: Option<&PaneRow>| band.map(|band| band.dividers(area)).unwrap_or_default();
     let (above, below) = (middles(above), middles(below));
     for x in above.iter().chain(&below) {
         let joint = match (above.contains(x), below.contains(x)) {
@@ -123,7 +123,7 @@ fn rule(
     put(buf, area, area.right().saturating_sub(1), y, right, theme.dim());
 }
 
-fn titles(
+fn draw_titles(
     area: Rect,
     y: u16,
     titles: &[String],

@@ -1,17 +1,17 @@
 //! The header line: cluster name, connected node and age of the data.
 
-use crate::app::{App, Link, Rights};
-use crate::state::{Cluster, Level};
+use crate::app::{App, ConnectionState, Permissions};
+use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{clock, duration};
 use crate::view::text::{put, width};
-use crate::view::theme::{Theme, sign};
+use crate::view::theme::{Theme, symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
 /// A segment of the header line. Segments with the highest `rank` are dropped first when space is
 /// short.
-struct Piece {
+struct Segment {
     text: String,
     rank: u8,
     style: Style,
@@ -19,9 +19,10 @@ struct Piece {
 
 /// Draws the header into the first line of `area`.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (mut left, mut right) = (left(app, theme), right(app, theme, usize::from(area.width)));
+    let (mut left, mut right) =
+        (left_segments(app, theme), right_segments(app, theme, usize::from(area.width)));
     let room = usize::from(area.width);
-    while total(&left, &right) > room && drop_one(&mut left, &mut right) {}
+    while total_width(&left, &right) > room && drop_lowest_priority(&mut left, &mut right) {}
     let mut x = area.x;
     for piece in &left {
         x = put(buf, area, x, area.y, &piece.text, piece.style) + 2;
@@ -32,9 +33,9 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-fn left(app: &App, theme: &Theme) -> Vec<Piece> {
+fn left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
     let plain = Style::new();
-    let mut pieces = vec![Piece { text: "kvtop".into(), rank: 6, style: theme.bold() }];
+    let mut pieces = vec![Segment { text: "kvtop".into(), rank: 6, style: theme.bold() }];
     let Some(cluster) = app.cluster() else {
         return pieces;
     };
@@ -44,11 +45,11 @@ fn left(app: &App, theme: &Theme) -> Vec<Piece> {
         n => format!("{n} nodes"),
     };
     let (ring, agreed) = ring(cluster);
-    pieces.push(Piece { text: name.to_owned(), rank: 1, style: theme.bold() });
-    pieces.push(Piece { text: nodes, rank: 4, style: plain });
-    pieces.push(Piece { text: ring, rank: 3, style: theme.level(agreed) });
+    pieces.push(Segment { text: name.to_owned(), rank: 1, style: theme.bold() });
+    pieces.push(Segment { text: nodes, rank: 4, style: plain });
+    pieces.push(Segment { text: ring, rank: 3, style: theme.severity_style(agreed) });
     if !cluster.view.viewpoint.is_empty() {
-        pieces.push(Piece {
+        pieces.push(Segment {
             text: format!("via {}", cluster.view.viewpoint),
             rank: 5,
             style: plain,
@@ -57,30 +58,32 @@ fn left(app: &App, theme: &Theme) -> Vec<Piece> {
     pieces
 }
 
-fn ring(cluster: &Cluster) -> (String, Level) {
+fn ring(cluster: &Cluster) -> (String, Severity) {
     let Some(layout) = &cluster.view.layout else {
-        return ("ring ?".into(), Level::Unknown);
+        return ("ring ?".into(), Severity::Unknown);
     };
-    let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up());
-    let level = if agreed < up { Level::Warn } else { Level::Ok };
-    let mark = if level == Level::Ok { String::new() } else { format!(" {}", sign(level)) };
+    let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up_count());
+    let level = if agreed < up { Severity::Warn } else { Severity::Ok };
+    let mark = if level == Severity::Ok { String::new() } else { format!(" {}", symbol(level)) };
     (format!("ring {} agreed {agreed}/{up}{mark}", layout.depth), level)
 }
 
-fn right(app: &App, theme: &Theme, room: usize) -> Vec<Piece> {
+fn right_segments(app: &App, theme: &Theme, room: usize) -> Vec<Segment> {
     let style = Style::new();
-    let (text, loud) = status(app, room);
+    let (text, highlighted) = status(app, room);
     // While paused, the clock shows the time of the frozen display.
     let shown = app.paused_since().unwrap_or(app.now);
-    let state = if loud { theme.reversed().add_modifier(Modifier::BOLD) } else { style };
-    let rights = match &app.rights {
-        Rights::Admin { .. } => Piece { text: "ADMIN".into(), rank: 2, style: theme.reversed() },
-        _ => Piece { text: "RO".into(), rank: 8, style: theme.dim() },
+    let state = if highlighted { theme.reversed().add_modifier(Modifier::BOLD) } else { style };
+    let rights = match &app.permissions {
+        Permissions::Admin { .. } => {
+            Segment { text: "ADMIN".into(), rank: 2, style: theme.reversed() }
+        }
+        _ => Segment { text: "RO".into(), rank: 8, style: theme.dim() },
     };
     vec![
         rights,
-        Piece { text, rank: 0, style: state },
-        Piece { text: format!("{}Z", clock(shown)), rank: 7, style },
+        Segment { text, rank: 0, style: state },
+        Segment { text: format!("{}Z", clock(shown)), rank: 7, style },
     ]
 }
 
@@ -98,50 +101,54 @@ fn status(app: &App, room: usize) -> (String, bool) {
         ),
         None => ", waiting to retry".into(),
     };
-    match &app.link {
-        Link::Live => match app.paused_since() {
+    match &app.connection {
+        ConnectionState::Live => match app.paused_since() {
             Some(since) => (format!("PAUSED {}", duration(app.now.saturating_sub(since))), true),
             None => (format!("LIVE {age}"), false),
         },
-        Link::Connecting => {
+        ConnectionState::Connecting => {
             let waited = duration(app.now.saturating_sub(app.started_at));
-            longest(
+            longest_fitting(
                 [format!("connecting {waited}{}", trying(false)), format!("connecting {waited}")],
                 room,
                 false,
             )
         }
-        Link::Lost { endpoint, .. } => {
-            let whom = app.name_of(endpoint);
+        ConnectionState::Lost { endpoint, .. } => {
+            let name = app.name_of(endpoint);
             let forms = [
-                format!("STALE {age}, {whom} unreachable{}", trying(false)),
+                format!("STALE {age}, {name} unreachable{}", trying(false)),
                 format!("STALE {age}{}", trying(false)),
                 format!("STALE {age}{}", trying(true)),
                 format!("STALE {age}"),
             ];
-            longest(forms, room, true)
+            longest_fitting(forms, room, true)
         }
     }
 }
 
-fn longest<const N: usize>(forms: [String; N], room: usize, loud: bool) -> (String, bool) {
+fn longest_fitting<const N: usize>(
+    forms: [String; N],
+    room: usize,
+    highlighted: bool,
+) -> (String, bool) {
     let shortest = forms[N - 1].clone();
     let fits = forms.into_iter().find(|form| width(form) + 8 <= room);
-    (fits.unwrap_or(shortest), loud)
+    (fits.unwrap_or(shortest), highlighted)
 }
 
-fn length(pieces: &[Piece]) -> usize {
+fn length(pieces: &[Segment]) -> usize {
     let gaps = 2 * pieces.len().saturating_sub(1);
     pieces.iter().map(|piece| width(&piece.text)).sum::<usize>() + gaps
 }
 
-fn total(left: &[Piece], right: &[Piece]) -> usize {
+fn total_width(left: &[Segment], right: &[Segment]) -> usize {
     let gap = if left.is_empty() || right.is_empty() { 0 } else { 2 };
     length(left) + gap + length(right)
 }
 
 /// Removes the lowest-priority segments from both sides. Returns false if none are left.
-fn drop_one(left: &mut Vec<Piece>, right: &mut Vec<Piece>) -> bool {
+fn drop_lowest_priority(left: &mut Vec<Segment>, right: &mut Vec<Segment>) -> bool {
     let Some(worst) = left.iter().chain(right.iter()).map(|piece| piece.rank).max() else {
         return false;
     };

@@ -1,11 +1,11 @@
 //! The health summary: the current state, its consequences and the suggested action.
 
-use crate::app::{App, Link};
-use crate::state::{Cluster, Level, Node};
+use crate::app::{App, ConnectionState};
+use crate::state::{Cluster, Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, duration, duration_short};
 use crate::view::text::{put, width, wrap};
-use crate::view::theme::{Theme, sign};
+use crate::view::theme::{Theme, symbol};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
@@ -14,16 +14,16 @@ const IMPACT: &str = "  impact  ";
 const WHY: &str = "  why     ";
 
 /// A line of text with its style.
-pub(crate) struct Line {
+pub(crate) struct StyledLine {
     text: String,
     style: Style,
 }
 
 /// Wraps the health summary to `room` columns. `lines` gives the maximum number of lines for the
 /// headline, the impact and the next step.
-pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<Line> {
-    let said = say(app);
-    let head = format!("{} {}", sign(said.level), said.headline);
+pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<StyledLine> {
+    let health = health_text(app);
+    let head = format!("{} {}", symbol(health.severity), health.headline);
     let mut out = Vec::new();
     let mut add = |text: &str, label: &str, most: usize, style: Style| {
         let label = if room >= 50 { label } else { "" };
@@ -32,18 +32,18 @@ pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) ->
             wrap(text, room.saturating_sub(label.len()), most).into_iter().enumerate()
         {
             let lead = if position == 0 { label } else { &indent };
-            out.push(Line { text: format!("{lead}{part}"), style });
+            out.push(StyledLine { text: format!("{lead}{part}"), style });
         }
     };
-    let bold = theme.level(said.level).patch(theme.bold());
-    add(&head, "", lines[0], if said.level == Level::Ok { Style::new() } else { bold });
-    add(&said.impact, said.label, lines[1], Style::new());
-    add(&said.next, "  next    ", lines[2], Style::new());
+    let bold = theme.severity_style(health.severity).patch(theme.bold());
+    add(&head, "", lines[0], if health.severity == Severity::Ok { Style::new() } else { bold });
+    add(&health.impact, health.label, lines[1], Style::new());
+    add(&health.next, "  next    ", lines[2], Style::new());
     out
 }
 
 /// Draws `lines` from the top of `area` and returns the number of lines drawn.
-pub(crate) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
+pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u16 {
     let mut drawn = 0;
     for line in lines.iter().take(usize::from(area.height)) {
         put(buf, area, area.x, area.y + drawn, &line.text, line.style);
@@ -52,8 +52,8 @@ pub(crate) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
     drawn
 }
 
-struct Said {
-    level: Level,
+struct HealthText {
+    severity: Severity,
     headline: String,
     /// The label for the `impact` line, which shows the cause instead while disconnected.
     label: &'static str,
@@ -61,30 +61,38 @@ struct Said {
     next: String,
 }
 
-fn say(app: &App) -> Said {
-    match (app.cluster(), &app.link) {
-        (None, _) => connecting(app),
-        (Some(cluster), Link::Lost { endpoint, why }) => lost(app, cluster, endpoint, why),
-        (Some(cluster), _) => seen(cluster),
+fn health_text(app: &App) -> HealthText {
+    match (app.cluster(), &app.connection) {
+        (None, _) => connecting_text(app),
+        (Some(cluster), ConnectionState::Lost { endpoint, reason: why }) => {
+            disconnected_text(app, cluster, endpoint, why)
+        }
+        (Some(cluster), _) => connected_text(cluster),
     }
 }
 
-fn seen(cluster: &Cluster) -> Said {
+fn connected_text(cluster: &Cluster) -> HealthText {
     let verdict = cluster.view.verdict.clone().unwrap_or_default();
-    let level = cluster.level();
-    let headline = format!("{}  {}", word(level), or_unknown(&verdict.headline));
-    Said { level, headline, label: IMPACT, impact: verdict.impact, next: verdict.next }
+    let level = cluster.severity();
+    let headline = format!("{}  {}", health_name(level), or_unknown(&verdict.headline));
+    HealthText {
+        severity: level,
+        headline,
+        label: IMPACT,
+        impact: verdict.impact,
+        next: verdict.next,
+    }
 }
 
 /// Returns the summary for a lost connection, in which the last known health is marked as outdated.
-fn lost(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> Said {
+fn disconnected_text(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> HealthText {
     let was = cluster.view.verdict.clone().unwrap_or_default();
     let age = duration(app.age().unwrap_or(0));
-    Said {
-        level: Level::Unknown,
+    HealthText {
+        severity: Severity::Unknown,
         headline: format!(
             "UNKNOWN  no data for {age}; last status {}, {}",
-            word(cluster.level()),
+            health_name(cluster.severity()),
             or_unknown(&was.headline)
         ),
         label: WHY,
@@ -93,7 +101,7 @@ fn lost(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> Said {
     }
 }
 
-fn connecting(app: &App) -> Said {
+fn connecting_text(app: &App) -> HealthText {
     let at = |endpoint: &str| format!("connecting to {endpoint}");
     let headline = match (&app.attempt, &app.failure) {
         (Some(attempt), _) => {
@@ -108,16 +116,16 @@ fn connecting(app: &App) -> Said {
         }
         None => (String::new(), String::new()),
     };
-    Said { level: Level::Unknown, headline, label: WHY, impact, next }
+    HealthText { severity: Severity::Unknown, headline, label: WHY, impact, next }
 }
 
 /// Returns the name of a cluster health level.
-pub fn word(level: Level) -> &'static str {
+pub fn health_name(level: Severity) -> &'static str {
     match level {
-        Level::Ok => "OK",
-        Level::Unknown => "UNKNOWN",
-        Level::Warn => "DEGRADED",
-        Level::Critical => "CRITICAL",
+        Severity::Ok => "OK",
+        Severity::Unknown => "UNKNOWN",
+        Severity::Warn => "DEGRADED",
+        Severity::Critical => "CRITICAL",
     }
 }
 
@@ -126,33 +134,36 @@ fn or_unknown(text: &str) -> &str {
 }
 
 /// Returns the health symbol and the first problem, such as `▲ n7 3m`, within `room` columns.
-pub(crate) fn glance(app: &App, room: usize) -> (Level, String) {
-    let (level, forms) = glance_forms(app);
-    let forms = forms.into_iter().map(|form| format!("{} {form}", sign(level)));
+pub(crate) fn short_summary(app: &App, room: usize) -> (Severity, String) {
+    let (level, forms) = short_summary_forms(app);
+    let forms = forms.into_iter().map(|form| format!("{} {form}", symbol(level)));
     let fits = forms.into_iter().find(|form| width(form) <= room);
-    (level, fits.unwrap_or_else(|| sign(level).to_owned()))
+    (level, fits.unwrap_or_else(|| symbol(level).to_owned()))
 }
 
-fn glance_forms(app: &App) -> (Level, Vec<String>) {
+fn short_summary_forms(app: &App) -> (Severity, Vec<String>) {
     let Some(cluster) = app.cluster() else {
-        return (Level::Unknown, vec!["connecting".into(), "connect".into()]);
+        return (Severity::Unknown, vec!["connecting".into(), "connect".into()]);
     };
-    if app.stale() {
+    if app.is_stale() {
         let age = app.age().unwrap_or(0);
         let short = duration_short(age);
         return (
-            Level::Unknown,
+            Severity::Unknown,
             vec![format!("STALE {}", duration(age)), format!("STALE {short}"), short],
         );
     }
-    let level = cluster.level();
+    let level = cluster.severity();
     let not_up: Vec<&Node> =
         cluster.nodes.iter().filter(|node| node.state() != NodeState::Up).collect();
-    let now = cluster.viewpoint_now(app.shown_now());
+    let now = cluster.connected_node_time(app.displayed_time());
     let forms = match not_up[..] {
-        [] => vec![format!("{}  {} up", word(level), cluster.up()), format!("{} up", cluster.up())],
+        [] => vec![
+            format!("{}  {} up", health_name(level), cluster.up_count()),
+            format!("{} up", cluster.up_count()),
+        ],
         [node] => {
-            let (name, age) = (&node.seen.name, now.saturating_sub(node.seen.since_ms));
+            let (name, age) = (&node.view.name, now.saturating_sub(node.view.since_ms));
             let long = match node.state() {
                 NodeState::Down => format!("{name} down {}", duration(age)),
                 NodeState::Suspect => format!("{name} suspect"),

@@ -1,8 +1,8 @@
 //! A latency heatmap with a column per interval and a row per latency range. It reveals what
 //! quantiles hide, such as a bimodal distribution.
 
-use crate::event::Target;
-use crate::state::{Cluster, Level, Slices, Window};
+use crate::event::ClickTarget;
+use crate::state::{Cluster, Severity, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::latency;
 use crate::view::text::{put, width};
@@ -11,7 +11,7 @@ use proto::histogram::lower_bound;
 use ratatui_core::layout::Rect;
 
 /// Width of the latency axis labels.
-const SCALE: u16 = 7;
+const AXIS_WIDTH: u16 = 7;
 
 /// The shading characters, each with the minimum fraction of requests that it represents.
 const SHADES: [(f64, &str); 4] = [(0.5, "█"), (0.2, "▓"), (0.05, "▒"), (0.0, "░")];
@@ -25,7 +25,7 @@ pub(crate) fn render(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = area.width.saturating_sub(SCALE + 1);
+    let columns = area.width.saturating_sub(AXIS_WIDTH + 1);
     let Window { end, span } = window;
     let slices = Slices { end, span, columns: usize::from(columns) };
     let counted = cluster.history.histograms(slices, puts);
@@ -44,7 +44,7 @@ pub(crate) fn render(
             break;
         }
         let label = latency(lower_bound(from));
-        let gap = usize::from(SCALE).saturating_sub(width(&label) + 1);
+        let gap = usize::from(AXIS_WIDTH).saturating_sub(width(&label) + 1);
         put(buf, area, area.x + gap as u16, y, &label, theme.dim());
         for (column, counts) in (0..).zip(&counted) {
             let all: u64 = counts.iter().fold(0, |sum, count| sum.saturating_add(*count));
@@ -54,14 +54,14 @@ pub(crate) fn render(
                 let part = here as f64 / all as f64;
                 let shade = SHADES.iter().find(|(least, _)| part >= *least);
                 let sign = shade.map_or("░", |(_, sign)| sign);
-                let style = theme.chart(Level::Ok, true);
-                put(buf, area, area.x + SCALE + column, y, sign, style);
+                let style = theme.chart(Severity::Ok, true);
+                put(buf, area, area.x + AXIS_WIDTH + column, y, sign, style);
             }
         }
     }
     for column in 0..columns {
         let back = span * u64::from(columns - column) / u64::from(columns);
-        let place = Rect { x: area.x + SCALE + column, width: 1, ..area };
-        buf.spot(place.intersection(area), Target::Moment(end.saturating_sub(back)));
+        let place = Rect { x: area.x + AXIS_WIDTH + column, width: 1, ..area };
+        buf.add_click_region(place.intersection(area), ClickTarget::Time(end.saturating_sub(back)));
     }
 }

@@ -1,29 +1,32 @@
 //! Lays out the text of a plan for the change dialog.
 
-use super::chrome::Said;
-use crate::state::Level;
-use crate::view::theme::sign;
+use super::chrome::TextLines;
+use crate::state::Severity;
+use crate::view::theme::symbol;
 use proto::plan::{facts, losses, node_row, nodes_by_change};
 use proto::v1::Plan;
 
 /// Returns the full text of a plan: the changes, transfers, safety, data loss and resulting shares.
-pub(crate) fn lines(plan: &Plan) -> Said {
-    let plain = |text: String| (text, Level::Ok);
-    let mut said: Said = plan.lines.iter().cloned().map(plain).collect();
-    said.extend(
+pub(crate) fn lines(plan: &Plan) -> TextLines {
+    let plain = |text: String| (text, Severity::Ok);
+    let mut text_lines: TextLines = plan.lines.iter().cloned().map(plain).collect();
+    text_lines.extend(
         facts(plan, false).into_iter().map(|(name, text)| plain(format!("{name:<7} {text}"))),
     );
     let warnings = plan.warnings.iter();
-    said.extend(warnings.map(|it| (format!("{} {it}", sign(Level::Warn)), Level::Warn)));
+    text_lines
+        .extend(warnings.map(|it| (format!("{} {it}", symbol(Severity::Warn)), Severity::Warn)));
     let losses = losses(plan).into_iter();
-    said.extend(losses.map(|it| (format!("{} {it}", sign(Level::Critical)), Level::Critical)));
-    said.push(plain(String::new()));
-    said.extend(nodes(plan).into_iter().map(plain));
-    said
+    text_lines.extend(
+        losses.map(|it| (format!("{} {it}", symbol(Severity::Critical)), Severity::Critical)),
+    );
+    text_lines.push(plain(String::new()));
+    text_lines.extend(node_rows(plan).into_iter().map(plain));
+    text_lines
 }
 
 /// Returns a table row for each node, largest change first.
-fn nodes(plan: &Plan) -> Vec<String> {
+fn node_rows(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));
     let rows: Vec<_> = [head].into_iter().chain(nodes).collect();

@@ -1,12 +1,12 @@
 //! Cluster-wide request rates and latencies, with their recent history.
 
-use super::chart::when;
+use super::chart::window_label;
 use crate::app::App;
-use crate::state::{Cluster, Level, Millis, Rates, Slices, Window};
+use crate::state::{Cluster, Millis, Rates, Severity, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, latency, rate_per_s};
 use crate::view::text::{put, width};
-use crate::view::theme::{SPARKS, Theme, sign};
+use crate::view::theme::{SPARKS, Theme, symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
@@ -14,15 +14,15 @@ use ratatui_core::style::Style;
 const LATENCY_SPAN: Millis = 10_000;
 
 /// A function that selects one of the rates.
-type Rate = fn(&Rates) -> f64;
+type RateSelector = fn(&Rates) -> f64;
 
 /// Width of a formatted rate.
 const RATE_WIDTH: usize = 7;
 
 /// Returns the pane title, which includes the number of reporting nodes if some are missing.
 pub(crate) fn title(app: &App, cluster: &Cluster) -> String {
-    let (counted, nodes) = (cluster.totals().1, cluster.nodes.len());
-    let when = when(app);
+    let (counted, nodes) = (cluster.total_rates().1, cluster.nodes.len());
+    let when = window_label(app);
     if counted == nodes || counted == 0 {
         return format!("Requests, {when}");
     }
@@ -37,8 +37,8 @@ pub(crate) fn render(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let total = cluster.totals().0;
-    let lines: [(&str, Rate, String); 3] = [
+    let total = cluster.total_rates().0;
+    let lines: [(&str, RateSelector, String); 3] = [
         ("get", |rates| rates.gets, latencies(app, cluster, false, area)),
         ("put", |rates| rates.puts, latencies(app, cluster, true, area)),
         ("fail", |rates| rates.failures, String::new()),
@@ -47,8 +47,8 @@ pub(crate) fn render(
     for (line, (label, what, text)) in (0..).zip(&lines) {
         let at = Rect { y: area.y + line, height: 1, ..area }.intersection(area);
         let failing = *label == "fail" && total.is_some_and(|rates| rates.failures > 0.0);
-        let style = if failing { theme.level(Level::Warn) } else { Style::new() };
-        let mark = if failing { sign(Level::Warn) } else { " " };
+        let style = if failing { theme.severity_style(Severity::Warn) } else { Style::new() };
+        let mark = if failing { symbol(Severity::Warn) } else { " " };
         let head =
             format!(" {label:<4}{mark}{:>RATE_WIDTH$} ", rate_per_s(total.as_ref().map(what)));
         let columns = usize::from(at.width).saturating_sub(width(&head) + tail + 2);
@@ -65,8 +65,8 @@ pub(crate) fn render(
 
 /// Formats the rates on one line, such as `get 1.52k/s  put 516/s`, omitting parts that do not fit
 /// in `room` columns.
-pub(crate) fn brief(app: &App, cluster: &Cluster, room: usize) -> String {
-    let rates = cluster.totals().0;
+pub(crate) fn summary_line(app: &App, cluster: &Cluster, room: usize) -> String {
+    let rates = cluster.total_rates().0;
     let parts = [
         format!("get {}", rate_per_s(rates.map(|r| r.gets))),
         format!("put {}", rate_per_s(rates.map(|r| r.puts))),
@@ -103,12 +103,12 @@ pub(crate) fn quantile(app: &App, cluster: &Cluster, puts: bool, q: f64) -> Stri
     };
     match micros {
         Some(micros) => latency(micros),
-        None if cluster.totals().0.is_some() => "-".into(),
+        None if cluster.total_rates().0.is_some() => "-".into(),
         None => UNKNOWN.into(),
     }
 }
 
-fn slices(app: &App, cluster: &Cluster, columns: usize, what: Rate) -> Vec<Option<f64>> {
+fn slices(app: &App, cluster: &Cluster, columns: usize, what: RateSelector) -> Vec<Option<f64>> {
     let Window { end, span } = app.window(cluster.received_at);
     let slices = Slices { end, span, columns };
     cluster.history.rates(slices, what)

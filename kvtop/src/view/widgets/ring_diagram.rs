@@ -1,7 +1,7 @@
 //! Draws the ring as concentric circles, one per replica rank. Each node has its own hue, and the
 //! selected node is highlighted.
 
-use crate::event::Target;
+use crate::event::ClickTarget;
 use crate::state::{Cluster, Member, Millis, Node, Ring, Uid};
 use crate::view::canvas::Canvas;
 use crate::view::theme::Theme;
@@ -16,7 +16,7 @@ const COLUMNS_MIN: u16 = 40;
 
 /// Maximum replication factor that is drawn. With more replicas, each circle would be one pixel
 /// wide.
-const COPIES_MAX: usize = 5;
+const REPLICAS_MAX: usize = 5;
 
 /// The radius of the central hole and the gap between circles, as fractions of the outer radius.
 const HOLE: f64 = 0.47;
@@ -26,14 +26,14 @@ const GAP: f64 = 0.045;
 const DIMMED: f64 = 0.45;
 
 /// A pixel that covers more partitions than this shows only the middle one.
-const SEVERAL: usize = 4;
+const PARTITIONS_PER_PIXEL_MAX: usize = 4;
 
 /// Duration of one frame of the transfer animation.
-const BEAT: Millis = 500;
+const ANIMATION_STEP: Millis = 500;
 
 /// A square ring diagram centered in an area. Each terminal cell holds two pixels, one above the
 /// other.
-pub(crate) struct Picture<'a> {
+pub(crate) struct RingDiagram<'a> {
     ring: &'a Ring,
     theme: &'a Theme,
     /// The node in each member slot. `colors` is indexed the same way.
@@ -43,13 +43,13 @@ pub(crate) struct Picture<'a> {
     /// The transfers in progress, as pairs of destination slot and partition.
     moving: BTreeSet<(usize, usize)>,
     area: Rect,
-    beat: u64,
+    animation_frame: u64,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> RingDiagram<'a> {
     /// Lays out the diagram in `room`. Returns `None` if it would be too small, the theme has too
     /// few colors, or there are too many replicas.
-    pub(crate) fn fitting(
+    pub(crate) fn fit(
         ring: &'a Ring,
         cluster: &'a Cluster,
         subject: &Uid,
@@ -58,7 +58,7 @@ impl<'a> Picture<'a> {
         room: Rect,
     ) -> Option<Self> {
         let columns = room.width.min(room.height.saturating_mul(2)) / 2 * 2;
-        if columns < COLUMNS_MIN || !theme.has_hues() || ring.n > COPIES_MAX {
+        if columns < COLUMNS_MIN || !theme.has_hues() || ring.n > REPLICAS_MAX {
             return None;
         }
         let area = Rect {
@@ -72,8 +72,8 @@ impl<'a> Picture<'a> {
         let nodes = ring.members.iter().map(|member| by_uid.get(&member.uid).copied()).collect();
         let slots: BTreeMap<&str, usize> =
             (0..).zip(&ring.members).map(|(slot, member)| (member.name.as_str(), slot)).collect();
-        let under_way = cluster.moves(now).into_iter().flat_map(|moves| moves.under_way());
-        let moving = under_way.flat_map(|op| &op.pairs).filter_map(|pair| {
+        let running = cluster.operations(now).into_iter().flat_map(|moves| moves.in_progress());
+        let moving = running.flat_map(|op| &op.pairs).filter_map(|pair| {
             let slot = *slots.get(pair.to.as_str())?;
             Some(
                 pair.moving
@@ -95,7 +95,7 @@ impl<'a> Picture<'a> {
             selected,
             moving: moving.flatten().collect(),
             area,
-            beat: now / BEAT,
+            animation_frame: now / ANIMATION_STEP,
         })
     }
 
@@ -103,7 +103,7 @@ impl<'a> Picture<'a> {
     pub(crate) fn draw(&self, buf: &mut Canvas<'_>) {
         for row in 0..self.area.height {
             for column in 0..self.area.width {
-                let dots = [0, 1].map(|half| self.dot(column, 2 * row + half));
+                let dots = [0, 1].map(|half| self.pixel(column, 2 * row + half));
                 let colors = dots.map(|dot| dot.map(|(color, _)| color));
                 let (sign, style) = match colors {
                     [None, None] => continue,
@@ -115,14 +115,17 @@ impl<'a> Picture<'a> {
                 crate::view::text::put(buf, self.area, x, y, sign, style);
                 let here = dots.into_iter().flatten().map(|(_, slot)| slot).next();
                 if let Some(node) = here.and_then(|slot| self.nodes[slot]) {
-                    buf.spot(Rect::new(x, y, 1, 1), Target::Node(node.uid.clone()));
+                    buf.add_click_region(
+                        Rect::new(x, y, 1, 1),
+                        ClickTarget::Node(node.uid.clone()),
+                    );
                 }
             }
         }
     }
 
     /// Returns the area available for text inside the innermost circle.
-    pub(crate) fn inside(&self) -> Rect {
+    pub(crate) fn center_area(&self) -> Rect {
         let side = |length: u16| (f64::from(length) * HOLE * 0.72) as u16;
         let (width, height) = (side(self.area.width), side(self.area.height));
         Rect {
@@ -135,7 +138,7 @@ impl<'a> Picture<'a> {
 
     /// Returns a pixel's color and the slot of the node that it shows, or `None` outside the
     /// circles.
-    fn dot(&self, x: u16, y: u16) -> Option<(Color, usize)> {
+    fn pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
         let radius = f64::from(self.area.width) / 2.0;
         let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
         let distance = dx.hypot(dy) / radius;
@@ -147,20 +150,21 @@ impl<'a> Picture<'a> {
         }
         // Clockwise from the top.
         let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
-        let (slot, partition) = self.holder(turn, 0.5 / (TAU * dx.hypot(dy)), copy as usize)?;
+        let (slot, partition) = self.replica_at(turn, 0.5 / (TAU * dx.hypot(dy)), copy as usize)?;
         Some((self.color(slot, partition, x + y), slot))
     }
 
     /// Returns the member slot and partition shown by a pixel that extends `reach` turns to either
     /// side of `turn`. If it covers several, prefers replicas in transfer and then those of the
     /// selected node, so that neither is hidden.
-    fn holder(&self, turn: f64, reach: f64, copy: usize) -> Option<(usize, usize)> {
+    fn replica_at(&self, turn: f64, reach: f64, copy: usize) -> Option<(usize, usize)> {
         let all = self.ring.partitions();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
-        let holder = |partition: usize| Some((*self.ring.row(partition).get(copy)?, partition));
+        let holder =
+            |partition: usize| Some((*self.ring.replica_slots(partition).get(copy)?, partition));
         let (first, middle) = (at(turn - reach), at(turn));
         let count = (at(turn + reach) + all - first) % all + 1;
-        if count > SEVERAL {
+        if count > PARTITIONS_PER_PIXEL_MAX {
             return holder(middle);
         }
         let holder = &holder;
@@ -174,16 +178,18 @@ impl<'a> Picture<'a> {
         let selected = self.selected == Some(slot);
         if self.moving.contains(&(slot, partition)) {
             // Animated stripes mark a transfer.
-            return match (u64::from(diagonal) + self.beat) % 4 {
-                0 | 1 => self.theme.moving(),
+            return match (u64::from(diagonal) + self.animation_frame) % 4 {
+                0 | 1 => self.theme.transfer_color(),
                 _ => self.colors[slot],
             };
         }
         match self.nodes[slot].map(Node::state) {
             Some(NodeState::Up) => self.colors[slot],
             // Hatching is used only for nodes that are not up.
-            _ if diagonal.is_multiple_of(2) => self.theme.alarm(if selected { 1.0 } else { 0.75 }),
-            _ => self.theme.alarm(if selected { 0.6 } else { 0.1 }),
+            _ if diagonal.is_multiple_of(2) => {
+                self.theme.critical_color(if selected { 1.0 } else { 0.75 })
+            }
+            _ => self.theme.critical_color(if selected { 0.6 } else { 0.1 }),
         }
     }
 }
@@ -229,20 +235,20 @@ mod tests {
             }],
             ..Default::default()
         };
-        Ring::of(&view).expect("the layout is valid")
+        Ring::from_layout(&view).expect("the layout is valid")
     }
 
     #[test]
-    fn no_copy_of_the_selected_node_is_missed_and_circles_are_copies() {
+    fn selected_replica_is_visible_in_the_correct_circle() {
         let theme = Theme { palette: Palette::Rgb, background: Background::Dark, ascii: false };
         let (ring, cluster) = (ring(), cluster());
         let room = Rect::new(0, 0, 64, 32);
-        let picture = Picture::fitting(&ring, &cluster, &b"4".to_vec(), 0, &theme, room);
-        let picture = picture.expect("the diagram fits");
+        let diagram = RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, room);
+        let diagram = diagram.expect("the diagram fits");
         let full = hue(&cluster, &b"4".to_vec(), &theme, 1.0);
         let dots = (0..64).flat_map(|y| (0..64).map(move |x| (x, y)));
         let lit: Vec<(u16, u16)> = dots
-            .filter(|(x, y)| picture.dot(*x, *y).is_some_and(|(color, _)| color == full))
+            .filter(|(x, y)| diagram.pixel(*x, *y).is_some_and(|(color, _)| color == full))
             .collect();
         assert!(!lit.is_empty(), "the selected node's only replica must be visible");
         for (x, y) in lit {
@@ -251,10 +257,10 @@ mod tests {
             let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
             assert!((turn - 77.5 / 256.0).abs() < 0.02, "{turn}");
         }
-        assert!(picture.dot(31, 31).is_none() && picture.dot(0, 0).is_none());
+        assert!(diagram.pixel(31, 31).is_none() && diagram.pixel(0, 0).is_none());
         let mono = Theme { palette: Palette::Mono, ..theme };
-        assert!(Picture::fitting(&ring, &cluster, &b"4".to_vec(), 0, &mono, room).is_none());
+        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &mono, room).is_none());
         let small = Rect::new(0, 0, 64, 12);
-        assert!(Picture::fitting(&ring, &cluster, &b"4".to_vec(), 0, &theme, small).is_none());
+        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, small).is_none());
     }
 }

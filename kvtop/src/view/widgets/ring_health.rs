@@ -1,49 +1,55 @@
 //! The number of live replicas per partition, and the location of under-replicated partitions.
 
-use crate::state::{Cluster, Copies, Level};
+use crate::state::{Cluster, LiveReplicas, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::percent;
 use crate::view::text::{put, width};
-use crate::view::theme::{Theme, sign};
+use crate::view::theme::{Theme, symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::ops::Range;
 
 /// Returns the title of the live replicas pane.
-pub(crate) fn copies_title(cluster: &Cluster) -> String {
-    match cluster.copies() {
+pub(crate) fn replicas_title(cluster: &Cluster) -> String {
+    match cluster.live_replicas() {
         Some(copies) => format!("Live replicas of {} partitions", copies.partitions()),
         None => "Live replicas".into(),
     }
 }
 
 /// Returns the preferred height of the live replicas pane.
-pub(crate) fn copies_wanted(cluster: &Cluster) -> u16 {
-    cluster.copies().map_or(1, |copies| copies.n as u16 + 1)
+pub(crate) fn replicas_height(cluster: &Cluster) -> u16 {
+    cluster.live_replicas().map_or(1, |copies| copies.n as u16 + 1)
 }
 
 /// Draws one bar for each live replica count, highest count first.
-pub(crate) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some(copies) = cluster.copies() else {
+pub(crate) fn draw_replicas(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some(copies) = cluster.live_replicas() else {
         put(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
         return;
     };
-    for (y, group) in (area.y..).zip(groups(&copies, usize::from(area.height))) {
-        copies_line(&copies, &group, theme, Rect { y, height: 1, ..area }.intersection(area), buf);
+    for (y, group) in (area.y..).zip(count_ranges(&copies, usize::from(area.height))) {
+        draw_replica_bar(
+            &copies,
+            &group,
+            theme,
+            Rect { y, height: 1, ..area }.intersection(area),
+            buf,
+        );
     }
 }
 
 /// Formats the nonzero counts on one line, such as `replicas 3/3 96  2/3▲ 32`.
-pub(crate) fn brief(cluster: &Cluster) -> String {
-    let Some(copies) = cluster.copies() else {
+pub(crate) fn summary_line(cluster: &Cluster) -> String {
+    let Some(copies) = cluster.live_replicas() else {
         return "replicas ?".into();
     };
     let counted: Vec<String> = (0..=copies.n)
         .rev()
         .filter(|live| copies.count[*live] > 0)
         .map(|live| {
-            let level = copies.level(live);
-            let mark = if level == Level::Ok { "" } else { sign(level) };
+            let level = copies.severity(live);
+            let mark = if level == Severity::Ok { "" } else { symbol(level) };
             format!("{live}/{}{mark} {}", copies.n, copies.count[live])
         })
         .collect();
@@ -52,10 +58,10 @@ pub(crate) fn brief(cluster: &Cluster) -> String {
 
 /// Returns the title of the partition strip, with a legend if it fits in `room` columns.
 pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
-    let Some(copies) = cluster.copies() else {
+    let Some(copies) = cluster.live_replicas() else {
         return "Ring".into();
     };
-    let what = match each(copies.partitions(), area_width, rows) {
+    let what = match partitions_per_cell(copies.partitions(), area_width, rows) {
         0 | 1 => "Ring 00..ff".to_owned(),
         each => format!("Ring 00..ff, cell = worst of {each}"),
     };
@@ -64,29 +70,29 @@ pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: u
 }
 
 /// Returns the number of rows needed to give each of the cluster's partitions its own cell.
-pub(crate) fn strip_wanted(cluster: &Cluster, width: u16) -> u16 {
-    rows_wanted(cluster.view.live_copies.len(), width)
+pub(crate) fn strip_height(cluster: &Cluster, width: u16) -> u16 {
+    rows_needed(cluster.view.live_copies.len(), width)
 }
 
 /// Returns the number of rows needed to show `partitions` partitions with one cell each.
-pub(crate) fn rows_wanted(partitions: usize, width: u16) -> u16 {
-    u16::try_from(partitions.div_ceil(per_row(width))).unwrap_or(u16::MAX).max(1)
+pub(crate) fn rows_needed(partitions: usize, width: u16) -> u16 {
+    u16::try_from(partitions.div_ceil(cells_per_row(width))).unwrap_or(u16::MAX).max(1)
 }
 
 /// Returns the number of partitions per cell.
-pub(crate) fn each(partitions: usize, width: u16, rows: u16) -> usize {
-    partitions.div_ceil(cells(partitions, width, rows).max(1))
+pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> usize {
+    partitions.div_ceil(cell_count(partitions, width, rows).max(1))
 }
 
 /// Draws the ring as rows of cells, each showing the worst of its partitions.
-pub(crate) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (Some(copies), false) = (cluster.copies(), area.is_empty()) else {
+pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let (Some(copies), false) = (cluster.live_replicas(), area.is_empty()) else {
         return;
     };
     let live = &cluster.view.live_copies;
     draw_cells(live.len(), theme, area, buf, |part| {
         let worst = usize::from(live[part].iter().copied().min().unwrap_or(0)).min(copies.n);
-        (glyph(&copies, worst), theme.level(copies.level(worst)))
+        (glyph(&copies, worst), theme.severity_style(copies.severity(worst)))
     });
 }
 
@@ -99,8 +105,8 @@ pub(crate) fn draw_cells(
     buf: &mut Canvas<'_>,
     cell: impl Fn(Range<usize>) -> (&'static str, Style),
 ) {
-    let cells = cells(partitions, area.width, area.height);
-    let per_row = per_row(area.width).min(cells).max(1);
+    let cells = cell_count(partitions, area.width, area.height);
+    let per_row = cells_per_row(area.width).min(cells).max(1);
     for at in 0..cells {
         let (x, y) = ((at % per_row) as u16, (at / per_row) as u16);
         let (sign, style) = cell(at * partitions / cells..(at + 1) * partitions / cells);
@@ -116,7 +122,7 @@ pub(crate) fn draw_cells(
 }
 
 /// A range of live replica counts that is shown as one bar.
-struct Group {
+struct CountRange {
     from: usize,
     to: usize,
     count: usize,
@@ -124,30 +130,35 @@ struct Group {
 
 /// Returns one group per live replica count. If there are more counts than `lines`, the last group
 /// combines the remaining ones.
-fn groups(copies: &Copies, lines: usize) -> Vec<Group> {
+fn count_ranges(copies: &LiveReplicas, lines: usize) -> Vec<CountRange> {
     if lines == 0 {
         return Vec::new();
     }
     let single = if copies.n < lines { copies.n + 1 } else { lines - 1 };
-    let mut groups: Vec<Group> = (0..=copies.n)
+    let mut groups: Vec<CountRange> = (0..=copies.n)
         .rev()
         .take(single)
-        .map(|live| Group { from: live, to: live, count: copies.count[live] })
+        .map(|live| CountRange { from: live, to: live, count: copies.count[live] })
         .collect();
     if let Some(to) = (copies.n + 1).checked_sub(single + 1) {
-        groups.push(Group { from: 0, to, count: copies.count[..=to].iter().sum() });
+        groups.push(CountRange { from: 0, to, count: copies.count[..=to].iter().sum() });
     }
     groups
 }
 
-fn copies_line(copies: &Copies, group: &Group, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_replica_bar(
+    copies: &LiveReplicas,
+    group: &CountRange,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let level = match group.count {
-        0 => Level::Ok,
-        _ => {
-            copies.level((group.from..=group.to).find(|live| copies.count[*live] > 0).unwrap_or(0))
-        }
+        0 => Severity::Ok,
+        _ => copies
+            .severity((group.from..=group.to).find(|live| copies.count[*live] > 0).unwrap_or(0)),
     };
-    let mark = if level == Level::Ok { " " } else { sign(level) };
+    let mark = if level == Severity::Ok { " " } else { symbol(level) };
     let label = if group.from == group.to {
         group.to.to_string()
     } else {
@@ -161,7 +172,7 @@ fn copies_line(copies: &Copies, group: &Group, theme: &Theme, area: Rect, buf: &
     let full = ((share * room as f64).round() as usize)
         .clamp(usize::from(group.count > 0), room.max(1))
         .min(room);
-    let style = theme.level(level);
+    let style = theme.severity_style(level);
     let x = put(buf, area, area.x, area.y, &head, style);
     let x = put(buf, area, x, area.y, &"█".repeat(full), style);
     let x = put(buf, area, x, area.y, &"░".repeat(room - full), theme.dim());
@@ -170,25 +181,25 @@ fn copies_line(copies: &Copies, group: &Group, theme: &Theme, area: Rect, buf: &
 
 /// Returns the number of cells per row. It is a power of two, so that a cell's position corresponds
 /// to a token prefix.
-fn per_row(width: u16) -> usize {
+fn cells_per_row(width: u16) -> usize {
     let room = usize::from(width).saturating_sub(8);
     if room == 0 { 1 } else { 1 << room.ilog2() }
 }
 
-fn cells(partitions: usize, width: u16, rows: u16) -> usize {
-    partitions.min(per_row(width) * usize::from(rows))
+fn cell_count(partitions: usize, width: u16, rows: u16) -> usize {
+    partitions.min(cells_per_row(width) * usize::from(rows))
 }
 
-fn glyph(copies: &Copies, live: usize) -> &'static str {
-    match copies.level(live) {
-        Level::Ok => "·",
-        Level::Warn => "o",
+fn glyph(copies: &LiveReplicas, live: usize) -> &'static str {
+    match copies.severity(live) {
+        Severity::Ok => "·",
+        Severity::Warn => "o",
         _ if live > 0 => "!",
         _ => "X",
     }
 }
 
-fn legend(copies: &Copies) -> String {
+fn legend(copies: &LiveReplicas) -> String {
     let n = copies.n;
     let span = |from: usize, to: usize| {
         if from == to { format!("{to}/{n}") } else { format!("{from}-{to}/{n}") }
@@ -209,23 +220,23 @@ fn legend(copies: &Copies) -> String {
 mod tests {
     use super::*;
 
-    fn copies_of(n: usize, quorum: usize) -> Copies {
-        Copies { n, quorum, count: vec![1; n + 1] }
+    fn live_replicas(n: usize, quorum: usize) -> LiveReplicas {
+        LiveReplicas { n, quorum, count: vec![1; n + 1] }
     }
 
     #[test]
-    fn the_legend_names_every_number_of_copies_once() {
-        assert_eq!(legend(&copies_of(3, 2)), "· 3/3  o 2/3  ! 1/3  X 0/3");
-        assert_eq!(legend(&copies_of(1, 1)), "· 1/1  X 0/1");
-        assert_eq!(legend(&copies_of(2, 2)), "· 2/2  ! 1/2  X 0/2");
-        assert_eq!(legend(&copies_of(5, 3)), "· 5/5  o 3-4/5  ! 1-2/5  X 0/5");
+    fn legend_lists_each_replica_count_once() {
+        assert_eq!(legend(&live_replicas(3, 2)), "· 3/3  o 2/3  ! 1/3  X 0/3");
+        assert_eq!(legend(&live_replicas(1, 1)), "· 1/1  X 0/1");
+        assert_eq!(legend(&live_replicas(2, 2)), "· 2/2  ! 1/2  X 0/2");
+        assert_eq!(legend(&live_replicas(5, 3)), "· 5/5  o 3-4/5  ! 1-2/5  X 0/5");
     }
 
     #[test]
-    fn every_partition_is_counted_however_few_lines_there_are() {
+    fn every_partition_is_counted_at_any_height() {
         for lines in 1..8 {
             let counted: usize =
-                groups(&copies_of(5, 3), lines).iter().map(|group| group.count).sum();
+                count_ranges(&live_replicas(5, 3), lines).iter().map(|group| group.count).sum();
             assert_eq!(counted, 6, "{lines} lines");
         }
     }

@@ -1,8 +1,8 @@
 //! A table that drops its least important columns first when space is short.
 
 use crate::app::App;
-use crate::event::Target;
-use crate::state::{Cluster, Level, Millis, Node, Sort};
+use crate::event::ClickTarget;
+use crate::state::{Cluster, Millis, Node, Severity, SortColumn};
 use crate::view::canvas::Canvas;
 use crate::view::text::{put, width};
 use crate::view::theme::Theme;
@@ -14,21 +14,21 @@ use ratatui_core::style::{Modifier, Style};
 const GAP: usize = 2;
 
 /// The context available to a cell renderer in addition to its row.
-pub(crate) struct At<'a> {
+pub(crate) struct RenderContext<'a> {
     /// The displayed time on the connected node's clock.
     pub(crate) now: Millis,
     /// The displayed time on the local clock.
-    pub(crate) shown: Millis,
+    pub(crate) local_now: Millis,
     pub(crate) cluster: &'a Cluster,
     /// The sort column, and whether the order is reversed.
-    sort: Option<(Sort, bool)>,
+    sort: Option<(SortColumn, bool)>,
 }
 
-impl<'a> At<'a> {
-    pub(crate) fn of(app: &App, cluster: &'a Cluster) -> Self {
-        let shown = app.shown_now();
+impl<'a> RenderContext<'a> {
+    pub(crate) fn new(app: &App, cluster: &'a Cluster) -> Self {
+        let shown = app.displayed_time();
         let sort = app.sort.map(|sort| (sort, app.reversed));
-        Self { now: cluster.viewpoint_now(shown), shown, cluster, sort }
+        Self { now: cluster.connected_node_time(shown), local_now: shown, cluster, sort }
     }
 }
 
@@ -38,13 +38,13 @@ pub(crate) struct Column<Row = Node> {
     /// kept.
     pub(crate) rank: u8,
     /// The minimum width, which keeps columns from shifting as their contents change.
-    pub(crate) least: usize,
-    pub(crate) right: bool,
-    pub(crate) cell: fn(&Row, &At<'_>) -> (String, Level),
+    pub(crate) min_width: usize,
+    pub(crate) align_right: bool,
+    pub(crate) cell: fn(&Row, &RenderContext<'_>) -> (String, Severity),
 }
 
 /// Returns the height needed for the header and one row per node.
-pub(crate) fn wanted(app: &App) -> u16 {
+pub(crate) fn preferred_height(app: &App) -> u16 {
     u16::try_from(app.nodes().len()).unwrap_or(u16::MAX - 2) + 1
 }
 
@@ -60,51 +60,57 @@ pub(crate) fn render(
     if area.is_empty() {
         return;
     }
-    let at = At::of(app, cluster);
+    let at = RenderContext::new(app, cluster);
     let nodes = app.nodes();
     let selected = app.selected_row();
-    let shown = Shown::of(nodes.len(), usize::from(area.height) - 1, selected);
+    let shown = VisibleRows::new(nodes.len(), usize::from(area.height) - 1, selected);
     let visible = &nodes[shown.from..shown.from + shown.rows];
     let here = selected.and_then(|row| row.checked_sub(shown.from));
     draw(visible, here, columns, &at, theme, area, buf);
     for (y, node) in (area.y + 1..).zip(visible) {
-        buf.spot(Rect { y, height: 1, ..area }, Target::Node(node.uid.clone()));
+        buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Node(node.uid.clone()));
     }
     if nodes.is_empty() && !app.filter.is_empty() {
         let text = format!("no nodes match \"{}\"", app.filter.text());
         put(buf, area, area.x + 1, area.y + 1, &text, theme.dim());
     }
-    if shown.rest > 0 {
-        let text = rest(&nodes, &shown);
+    if shown.hidden > 0 {
+        let text = hidden_summary(&nodes, &shown);
         put(buf, area, area.x + 1, area.y + 1 + shown.rows as u16, &text, theme.dim());
     }
 }
 
 /// A scrollable table of arbitrary rows, displayed starting at row `from`.
-pub(crate) struct List<'a, Row: 'static> {
+pub(crate) struct RowTable<'a, Row: 'static> {
     pub(crate) rows: &'a [Row],
     pub(crate) from: usize,
     /// The selected row, which is always kept visible.
-    pub(crate) chosen: Option<usize>,
+    pub(crate) selected: Option<usize>,
     /// The plural noun for the rows, used in the "more" line.
-    pub(crate) what: &'static str,
+    pub(crate) noun: &'static str,
     pub(crate) columns: &'static [Column<Row>],
 }
 
-impl<Row> List<'_, Row> {
+impl<Row> RowTable<'_, Row> {
     /// Draws as many rows as fit, followed by the number of hidden rows.
-    pub(crate) fn draw(&self, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    pub(crate) fn draw(
+        &self,
+        at: &RenderContext<'_>,
+        theme: &Theme,
+        area: Rect,
+        buf: &mut Canvas<'_>,
+    ) {
         let room = usize::from(area.height).saturating_sub(1);
         let fits = self.rows.len() <= room;
         let taken = if fits { self.rows.len() } else { room.saturating_sub(1) };
-        let from = self.chosen.map_or(self.from, |row| (row + 1).saturating_sub(taken));
+        let from = self.selected.map_or(self.from, |row| (row + 1).saturating_sub(taken));
         let from = from.min(self.rows.len() - taken);
-        let here = self.chosen.and_then(|row| row.checked_sub(from));
+        let here = self.selected.and_then(|row| row.checked_sub(from));
         let visible: Vec<&Row> = self.rows[from..from + taken].iter().collect();
         draw(&visible, here, self.columns, at, theme, area, buf);
         if !fits && room > 0 {
             let above = if from > 0 { format!(", {from} above") } else { String::new() };
-            let text = format!("… {} more {}{above}", self.rows.len() - taken, self.what);
+            let text = format!("… {} more {}{above}", self.rows.len() - taken, self.noun);
             put(buf, area, area.x + 1, area.bottom() - 1, &text, theme.dim());
         }
     }
@@ -115,13 +121,13 @@ fn draw<Row>(
     rows: &[&Row],
     here: Option<usize>,
     columns: &'static [Column<Row>],
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = fitting(columns, rows, at, usize::from(area.width));
-    head(&columns, at, area, theme, buf);
+    let columns = fit_columns(columns, rows, at, usize::from(area.width));
+    draw_header(&columns, at, area, theme, buf);
     for (line, row) in rows.iter().enumerate() {
         let y = area.y + 1 + line as u16;
         let place = Rect { y, height: 1, ..area }.intersection(area);
@@ -130,43 +136,43 @@ fn draw<Row>(
 }
 
 /// The range of visible rows.
-struct Shown {
+struct VisibleRows {
     from: usize,
     rows: usize,
     /// Number of nodes that do not fit. A summary line reports this count.
-    rest: usize,
+    hidden: usize,
 }
 
-impl Shown {
-    fn of(nodes: usize, rows: usize, selected: Option<usize>) -> Self {
+impl VisibleRows {
+    fn new(nodes: usize, rows: usize, selected: Option<usize>) -> Self {
         if nodes <= rows {
-            return Self { from: 0, rows: nodes, rest: 0 };
+            return Self { from: 0, rows: nodes, hidden: 0 };
         }
         let rows = rows.saturating_sub(1);
         let from = selected.map_or(0, |row| (row + 1).saturating_sub(rows)).min(nodes - rows);
-        Self { from, rows, rest: nodes - rows }
+        Self { from, rows, hidden: nodes - rows }
     }
 }
 
-fn rest(nodes: &[&Node], shown: &Shown) -> String {
+fn hidden_summary(nodes: &[&Node], shown: &VisibleRows) -> String {
     let hidden = nodes[..shown.from].iter().chain(&nodes[shown.from + shown.rows..]);
     let up = hidden.filter(|node| node.state() == NodeState::Up).count();
-    match shown.rest - up {
-        0 => format!("… {} more, all up", shown.rest),
-        not_up => format!("… {} more, {not_up} not up", shown.rest),
+    match shown.hidden - up {
+        0 => format!("… {} more, all up", shown.hidden),
+        not_up => format!("… {} more, {not_up} not up", shown.hidden),
     }
 }
 
 /// Returns the columns that fit, each with its width.
-fn fitting<Row>(
+fn fit_columns<Row>(
     columns: &'static [Column<Row>],
     rows: &[&Row],
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     room: usize,
 ) -> Vec<(&'static Column<Row>, usize)> {
     let measured = |column: &Column<Row>| {
         let cells = rows.iter().map(|row| width(&(column.cell)(row, at).0));
-        cells.max().unwrap_or(0).max(column.least).max(width(column.title))
+        cells.max().unwrap_or(0).max(column.min_width).max(width(column.title))
     };
     let mut columns: Vec<_> = columns.iter().map(|column| (column, measured(column))).collect();
     let total = |columns: &[(&Column<Row>, usize)]| {
@@ -182,20 +188,20 @@ fn fitting<Row>(
     columns
 }
 
-fn head<Row>(
+fn draw_header<Row>(
     columns: &[(&Column<Row>, usize)],
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     area: Rect,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) {
     let mut x = area.x + 1;
     for (column, width) in columns {
-        let text = aligned(column.title, *width, column.right);
+        let text = aligned(column.title, *width, column.align_right);
         put(buf, area, x, area.y, &text, theme.dim());
-        if let Some(sort) = Sort::of_head(column.title) {
+        if let Some(sort) = SortColumn::from_header(column.title) {
             let place = Rect { x, width: *width as u16, height: 1, ..area };
-            buf.spot(place.intersection(area), Target::Sort(sort));
+            buf.add_click_region(place.intersection(area), ClickTarget::Sort(sort));
             // Draw the sort marker in the gap before the header so that the column does not widen.
             let start = x + (text.len() - text.trim_start().len()) as u16 - 1;
             if let Some((_, reversed)) = at.sort.filter(|(by, _)| *by == sort) {
@@ -210,7 +216,7 @@ fn head<Row>(
 fn draw_row<Row>(
     row: &Row,
     columns: &[(&Column<Row>, usize)],
-    at: &At<'_>,
+    at: &RenderContext<'_>,
     selected: bool,
     theme: &Theme,
     area: Rect,
@@ -223,8 +229,9 @@ fn draw_row<Row>(
     for (column, width) in columns {
         let (text, level) = (column.cell)(row, at);
         // Dim unknown values so that known ones stand out.
-        let style = if level == Level::Unknown { theme.dim() } else { theme.level(level) };
-        put(buf, area, x, area.y, &aligned(&text, *width, column.right), style);
+        let style =
+            if level == Severity::Unknown { theme.dim() } else { theme.severity_style(level) };
+        put(buf, area, x, area.y, &aligned(&text, *width, column.align_right), style);
         x = x.saturating_add((width + GAP) as u16);
     }
     if selected {

@@ -12,13 +12,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, binary, ok};
+use tests::process::{Cluster, binary, run_ok};
 use tests::random_bytes;
 
 pub use tests::process::memory_kib;
 
 /// The number of concurrent puts during a fill.
-const FILL_AT_ONCE: usize = 64;
+const FILL_CONCURRENCY: usize = 64;
 
 /// The timeout of a put during a fill. A fill is limited by the disks, so puts may have to wait.
 const FILL_TIMEOUT_MS: u32 = 60_000;
@@ -50,7 +50,7 @@ pub fn fill(cluster: &Cluster, clients: &[Client], keys: Range<u64>, bytes: usiz
                 }
             })
         };
-        for worker in (0..FILL_AT_ONCE).map(worker).collect::<Vec<_>>() {
+        for worker in (0..FILL_CONCURRENCY).map(worker).collect::<Vec<_>>() {
             worker.await.expect("a fill worker panicked");
         }
     });
@@ -58,7 +58,7 @@ pub fn fill(cluster: &Cluster, clients: &[Client], keys: Range<u64>, bytes: usiz
 
 /// The total resources that the nodes' processes have used so far.
 #[derive(Clone, Copy, Default)]
-pub struct Used {
+pub struct ResourceUsage {
     /// CPU time, in microseconds.
     pub cpu_us: u64,
     /// Bytes written to disk, including those still in the page cache.
@@ -67,15 +67,16 @@ pub struct Used {
     pub read_bytes: u64,
 }
 
-impl Used {
+impl ResourceUsage {
     /// Reads the current usage of a cluster's nodes.
     ///
     /// # Panics
     /// If the statistics in `/proc` are unavailable.
-    pub fn by(cluster: &Cluster) -> Self {
+    pub fn from_cluster(cluster: &Cluster) -> Self {
         let mut sum = Self::default();
         for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
-            let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process is running");
+            let io =
+                std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process is running");
             let bytes = |name: &str| {
                 let bytes =
                     io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
@@ -94,28 +95,28 @@ impl Used {
 /// Two measurements that are compared alternate in short rounds, because the speed of a shared
 /// machine varies by a third within seconds. Work that the nodes do between their rounds is
 /// included, minus the usage of idle nodes.
-pub struct Line<'a> {
+pub struct Measurement<'a> {
     cluster: &'a Cluster,
-    before: Used,
+    before: ResourceUsage,
     began: Instant,
-    idle_us_a_second: f64,
+    idle_us_per_second: f64,
     took: Duration,
     keys: u64,
     latencies_us: Vec<u64>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> Measurement<'a> {
     /// The table header.
-    pub const HEAD: &'static str = "                              keys/sec    p99 ms    max ms    CPU us written B    read \
+    pub const HEADER: &'static str = "                              keys/sec    p99 ms    max ms    CPU us written B    read \
          B  peak MiB";
 
     /// Starts measuring the resource usage of a cluster.
-    pub fn begin(cluster: &'a Cluster) -> Self {
+    pub fn start(cluster: &'a Cluster) -> Self {
         Self {
             cluster,
-            before: Used::by(cluster),
+            before: ResourceUsage::from_cluster(cluster),
             began: Instant::now(),
-            idle_us_a_second: 0.0,
+            idle_us_per_second: 0.0,
             took: Duration::ZERO,
             keys: 0,
             latencies_us: Vec::new(),
@@ -124,15 +125,16 @@ impl<'a> Line<'a> {
 
     /// Starts measuring two clusters that will alternate, after they have finished their deferred
     /// work.
-    pub fn begin_both(both: [&'a Cluster; 2]) -> [Self; 2] {
-        const WATCHED: Duration = Duration::from_secs(5);
+    pub fn start_both(both: [&'a Cluster; 2]) -> [Self; 2] {
+        const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
         both.into_iter().for_each(settle);
-        let before = both.map(|cluster| (cluster, Used::by(cluster).cpu_us));
-        std::thread::sleep(WATCHED);
-        let [one, other] = before.map(|(cluster, before)| Used::by(cluster).cpu_us - before);
+        let before = both.map(|cluster| (cluster, ResourceUsage::from_cluster(cluster).cpu_us));
+        std::thread::sleep(IDLE_SAMPLE_PERIOD);
+        let [one, other] =
+            before.map(|(cluster, before)| ResourceUsage::from_cluster(cluster).cpu_us - before);
         // Use the lower figure, because one cluster may have written a checkpoint.
-        let idle_us_a_second = one.min(other) as f64 / WATCHED.as_secs_f64();
-        both.map(|cluster| Self { idle_us_a_second, ..Self::begin(cluster) })
+        let idle_us_a_second = one.min(other) as f64 / IDLE_SAMPLE_PERIOD.as_secs_f64();
+        both.map(|cluster| Self { idle_us_per_second: idle_us_a_second, ..Self::start(cluster) })
     }
 
     /// Prints the rows for the small and the large data set, and the ratio of their CPU time.
@@ -145,7 +147,7 @@ impl<'a> Line<'a> {
 
     /// Runs one round, in which `work` writes or reads `keys` keys and returns each request's
     /// latency in microseconds.
-    pub fn turn(&mut self, keys: u64, work: impl FnOnce() -> Vec<u64>) {
+    pub fn run_round(&mut self, keys: u64, work: impl FnOnce() -> Vec<u64>) {
         let started = Instant::now();
         self.latencies_us.extend(work());
         self.took += started.elapsed();
@@ -154,8 +156,9 @@ impl<'a> Line<'a> {
 
     /// Prints the row, and returns the CPU time per key in microseconds.
     pub fn print(mut self, what: &str) -> f64 {
-        let (before, after, keys) = (self.before, Used::by(self.cluster), self.keys);
-        let idle_us = self.idle_us_a_second * (self.began.elapsed() - self.took).as_secs_f64();
+        let (before, after, keys) =
+            (self.before, ResourceUsage::from_cluster(self.cluster), self.keys);
+        let idle_us = self.idle_us_per_second * (self.began.elapsed() - self.took).as_secs_f64();
         let cpu_us = ((after.cpu_us - before.cpu_us) as f64 - idle_us) / keys as f64;
         let kib = self.cluster.nodes.iter().map(|node| memory_kib(node.pid()).1).max();
         self.latencies_us.sort_unstable();
@@ -176,11 +179,11 @@ impl<'a> Line<'a> {
 /// they are nearly idle.
 pub fn settle(cluster: &Cluster) {
     const QUIET_US: u64 = 50_000;
-    ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
+    run_ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
     for _ in 0..120 {
-        let before = Used::by(cluster).cpu_us;
+        let before = ResourceUsage::from_cluster(cluster).cpu_us;
         std::thread::sleep(Duration::from_secs(1));
-        if Used::by(cluster).cpu_us - before <= QUIET_US {
+        if ResourceUsage::from_cluster(cluster).cpu_us - before <= QUIET_US {
             return;
         }
     }
@@ -217,7 +220,8 @@ pub fn evict(cluster: &Cluster) {
 
 fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
     let stores = cluster.nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
-    let files = stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
+    let files =
+        stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
     let files = files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix));
     files.filter_map(|file| File::open(file.path()).ok())
 }
@@ -246,7 +250,7 @@ pub fn number_from_env(name: &str, or: u64) -> u64 {
 
 /// Pins the nodes to the first core and this process to the others. Otherwise the load generator
 /// would take CPU time from the nodes and measure its own delays. Prints whether pinning succeeded.
-pub fn keep_apart(nodes: &[u32]) {
+pub fn pin_to_separate_cores(nodes: &[u32]) {
     let pin = |cores: &str, pid: u32| {
         let pinned = Command::new("taskset").args(["-acp", cores, &pid.to_string()]).output();
         pinned.is_ok_and(|output| output.status.success())
@@ -266,31 +270,32 @@ pub fn keep_apart(nodes: &[u32]) {
 /// # Panics
 /// If the process has exited.
 pub fn cpu_us(pid: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
+    let stat =
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
     // Fields 14 and 15, which follow the command name, are user and system time.
     let after_name = stat.rsplit_once(')').expect("the command name is in parentheses").1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
-    ticks(fields[11]) + ticks(fields[12])
+    ticks_to_us(fields[11]) + ticks_to_us(fields[12])
 }
 
 /// Returns the CPU time that all processes on the machine have used, in microseconds.
 ///
 /// # Panics
 /// If `/proc` is unavailable.
-pub fn cpu_us_of_all() -> u64 {
+pub fn machine_cpu_us() -> u64 {
     let stat = std::fs::read_to_string("/proc/stat").expect("failed to read /proc/stat");
     let fields: Vec<&str> = stat.lines().next().unwrap_or_default().split_whitespace().collect();
     // Sum user, nice, system, irq and softirq time, skipping idle and iowait.
-    [1, 2, 3, 6, 7].into_iter().map(|at| ticks(fields[at])).sum()
+    [1, 2, 3, 6, 7].into_iter().map(|at| ticks_to_us(fields[at])).sum()
 }
 
 /// Converts a count of 10 ms ticks to microseconds.
-fn ticks(text: &str) -> u64 {
+fn ticks_to_us(text: &str) -> u64 {
     text.parse::<u64>().expect("failed to parse the tick count") * 10_000
 }
 
 /// Describes the machine's hardware and current load average.
-pub fn machine() -> String {
+pub fn describe_machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let (cpu, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
     let after = |text: &str, name: &str| {

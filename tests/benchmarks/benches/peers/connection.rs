@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proto::v1::{GetRequest, PutRequest};
-use tests::load::transport::{Reply, Request, Way};
+use tests::load::transport::{Reply, Request, Transport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::client::Grpc;
@@ -13,7 +13,7 @@ use tonic_prost::ProstCodec;
 /// A persistent connection to a store.
 pub(crate) enum Connection {
     /// kvd, over gRPC or HTTP.
-    Kvd(Box<Way>),
+    Kvd(Box<Transport>),
     /// etcd, over gRPC.
     Etcd(Grpc<Channel>),
     /// The masters of a Redis Cluster, in the order of their slots.
@@ -38,7 +38,7 @@ struct EtcdGet {
 
 /// The key count of an etcd response. It is used to decode both put and range responses.
 #[derive(Clone, PartialEq, prost::Message)]
-struct EtcdAnswer {
+struct EtcdResponse {
     #[prost(int64, tag = "4")]
     count: i64,
 }
@@ -58,7 +58,8 @@ impl Connection {
     /// Connects to all Redis masters.
     pub(crate) async fn redis(masters: &[String]) -> Self {
         let connect = async |at: usize| {
-            let stream = TcpStream::connect(&masters[at]).await.expect("failed to connect to Redis");
+            let stream =
+                TcpStream::connect(&masters[at]).await.expect("failed to connect to Redis");
             stream.set_nodelay(true).expect("failed to set TCP_NODELAY");
             stream
         };
@@ -69,7 +70,7 @@ impl Connection {
     /// Redis, it waits until one copy is on disk and a replica has received it.
     pub(crate) async fn put(&mut self, key: &str, value: &Bytes, context: &mut Bytes) {
         match self {
-            Self::Kvd(way) => {
+            Self::Kvd(transport) => {
                 let put = PutRequest {
                     keyspace: "default".into(),
                     key: key.to_owned().into(),
@@ -77,12 +78,12 @@ impl Connection {
                     context: context.clone(),
                     ..Default::default()
                 };
-                let reply = way.send(&Request::Put(put)).await.expect("put failed");
+                let reply = transport.send(&Request::Put(put)).await.expect("put failed");
                 *context = reply.into_context();
             }
             Self::Etcd(grpc) => {
                 let put = EtcdPut { key: key.to_owned().into(), value: value.clone() };
-                ask_etcd(grpc, "/etcdserverpb.KV/Put", put).await;
+                call_etcd(grpc, "/etcdserverpb.KV/Put", put).await;
             }
             Self::Redis(masters) => {
                 let head =
@@ -90,7 +91,7 @@ impl Connection {
                 let wait = b"\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$4\r\n1000\r\n";
                 let ask = [head.as_bytes(), value, wait].concat();
                 let answer =
-                    ask_redis(&mut masters[master_of(key)], &ask, b"+OK\r\n:1\r\n".len()).await;
+                    call_redis(&mut masters[master_index(key)], &ask, b"+OK\r\n:1\r\n".len()).await;
                 assert_eq!(answer, b"+OK\r\n:1\r\n", "{}", answer.escape_ascii());
             }
         }
@@ -99,34 +100,35 @@ impl Connection {
     /// Reads a value and checks its size.
     pub(crate) async fn get(&mut self, key: &str, value_bytes: usize) {
         match self {
-            Self::Kvd(way) => {
+            Self::Kvd(transport) => {
                 let (keyspace, key) = ("default".into(), key.to_owned().into());
                 let get = GetRequest { keyspace, key, ..Default::default() };
-                let Ok(Reply::Get(got)) = way.send(&Request::Get(get)).await else {
+                let Ok(Reply::Get(got)) = transport.send(&Request::Get(get)).await else {
                     panic!("get failed")
                 };
                 assert_eq!(got.siblings[0].value.len(), value_bytes);
             }
             Self::Etcd(grpc) => {
                 let get = EtcdGet { key: key.to_owned().into() };
-                assert_eq!(ask_etcd(grpc, "/etcdserverpb.KV/Range", get).await.count, 1);
+                assert_eq!(call_etcd(grpc, "/etcdserverpb.KV/Range", get).await.count, 1);
             }
             Self::Redis(masters) => {
                 let ask = format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len());
                 let head = format!("${value_bytes}\r\n");
                 let length = head.len() + value_bytes + 2;
-                let answer = ask_redis(&mut masters[master_of(key)], ask.as_bytes(), length).await;
+                let answer =
+                    call_redis(&mut masters[master_index(key)], ask.as_bytes(), length).await;
                 assert!(answer.starts_with(head.as_bytes()), "{}", answer.escape_ascii());
             }
         }
     }
 }
 
-async fn ask_etcd(
+async fn call_etcd(
     grpc: &mut Grpc<Channel>,
     path: &'static str,
     message: impl prost::Message + 'static,
-) -> EtcdAnswer {
+) -> EtcdResponse {
     grpc.ready().await.expect("the etcd channel is not ready");
     let (request, path) = (tonic::Request::new(message), PathAndQuery::from_static(path));
     let answer = grpc.unary(request, path, ProstCodec::default()).await;
@@ -134,17 +136,20 @@ async fn ask_etcd(
 }
 
 /// Sends a command to Redis and reads the response, which has a known length unless it is an error.
-async fn ask_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8> {
+async fn call_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8> {
     master.write_all(ask).await.expect("failed to write to Redis");
     let mut answer = Vec::with_capacity(length);
     while answer.len() < length && !(answer.starts_with(b"-") && answer.ends_with(b"\n")) {
-        assert!(master.read_buf(&mut answer).await.expect("failed to read from Redis") > 0, "Redis closed the connection");
+        assert!(
+            master.read_buf(&mut answer).await.expect("failed to read from Redis") > 0,
+            "Redis closed the connection"
+        );
     }
     answer
 }
 
 /// Returns the index of the master that owns a key. Each master has a third of the slots.
-fn master_of(key: &str) -> usize {
+fn master_index(key: &str) -> usize {
     match slot(key.as_bytes()) {
         0..=5460 => 0,
         5461..=10922 => 1,

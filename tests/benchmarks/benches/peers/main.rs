@@ -24,19 +24,19 @@ mod servers;
 
 use bytes::Bytes;
 use connection::Connection;
-use measure::{cpu_us, machine, number_from_env, programs, quantile_ms, settle};
+use measure::{cpu_us, describe_machine, number_from_env, programs, quantile_ms, settle};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tests::load::transport::Way;
-use tests::process::{Cluster, Node, own_address};
+use tests::load::transport::Transport;
+use tests::process::{Cluster, Node, assign_own_address};
 use tests::{eventually, random_bytes};
 
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 const VALUE_BYTES: usize = 1024;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-const TURN: Duration = Duration::from_secs(1);
+const ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The number of keys per client.
 const KEYS: usize = 100;
@@ -61,7 +61,7 @@ impl Client {
         Self { connection, number, contexts: vec![Bytes::new(); KEYS], next: 0 }
     }
 
-    async fn ask(&mut self, is_put: bool, value: &Bytes) {
+    async fn send_next(&mut self, is_put: bool, value: &Bytes) {
         let at = self.next % KEYS;
         self.next += 1;
         let key = format!("user:{:08}:{at:08}", self.number);
@@ -76,17 +76,17 @@ impl Client {
     async fn fill(mut self) -> Self {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         for _ in 0..KEYS {
-            self.ask(true, &value).await;
+            self.send_next(true, &value).await;
         }
         self
     }
 
     /// Sends requests until `until`, and returns their latencies in microseconds.
-    async fn work(mut self, is_put: bool, until: Instant, value: Bytes) -> (Self, Vec<u64>) {
+    async fn run_until(mut self, is_put: bool, until: Instant, value: Bytes) -> (Self, Vec<u64>) {
         let mut latencies = Vec::new();
         while Instant::now() < until {
             let started = Instant::now();
-            self.ask(is_put, &value).await;
+            self.send_next(is_put, &value).await;
             latencies.push(started.elapsed().as_micros() as u64);
         }
         (self, latencies)
@@ -95,14 +95,14 @@ impl Client {
 
 /// The measurements for one table row.
 #[derive(Default)]
-struct Measured {
+struct RowStats {
     took: Duration,
     latencies: Vec<u64>,
     cpu_us: u64,
 }
 
-impl Measured {
-    fn cpu_us_each(&self) -> f64 {
+impl RowStats {
+    fn cpu_us_per_op(&self) -> f64 {
         self.cpu_us as f64 / self.latencies.len() as f64
     }
 }
@@ -115,13 +115,14 @@ impl Store {
         }
     }
 
-    async fn measure(&mut self, is_put: bool, at_once: usize, sum: &mut Measured) {
+    async fn measure(&mut self, is_put: bool, concurrency: usize, sum: &mut RowStats) {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         let used = || self.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
         let (before, started) = (used(), Instant::now());
-        let rest = self.clients.split_off(at_once);
-        let work =
-            |client: Client| tokio::spawn(client.work(is_put, started + TURN, value.clone()));
+        let rest = self.clients.split_off(concurrency);
+        let work = |client: Client| {
+            tokio::spawn(client.run_until(is_put, started + ROUND_DURATION, value.clone()))
+        };
         let workers: Vec<_> = self.clients.drain(..).map(work).collect();
         for worker in workers {
             let (client, its) = worker.await.unwrap();
@@ -134,22 +135,23 @@ impl Store {
     }
 }
 
-async fn kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
+async fn connect_kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
     let (mut clients, mut shared) = (Vec::new(), Vec::new());
     for node in &cluster.nodes {
         let address = [node.address.clone()];
-        let client = proto::client::Client::connect_by(&cluster.dial(), &address, PATIENCE).await;
+        let client =
+            proto::client::Client::connect_by(&cluster.dial(), &address, CONNECT_TIMEOUT).await;
         shared.push(client.unwrap());
     }
-    for number in 0..AT_ONCE {
+    for number in 0..CONCURRENCY {
         let address = &cluster.nodes[number % 3].address;
-        let way = match by_http {
-            true => Way::open(address, true, &cluster.dial(), PATIENCE).await.unwrap(),
-            false => Way::Grpc(shared[number % 3].clone()),
+        let transport = match by_http {
+            true => Transport::open(address, true, &cluster.dial(), CONNECT_TIMEOUT).await.unwrap(),
+            false => Transport::Grpc(shared[number % 3].clone()),
         };
         // Use separate keys for each transport.
-        let number = number + if by_http { AT_ONCE } else { 0 };
-        clients.push(Client::new(number, Connection::Kvd(Box::new(way))));
+        let number = number + if by_http { CONCURRENCY } else { 0 };
+        clients.push(Client::new(number, Connection::Kvd(Box::new(transport))));
     }
     let name = format!("{name}, {}", if by_http { "HTTP" } else { "gRPC" });
     Store { name, pids: cluster.nodes.iter().map(Node::pid).collect(), clients }
@@ -157,17 +159,17 @@ async fn kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
 
 fn main() {
     let turns = number_from_env("KVD_BENCH_SECONDS", 5);
-    println!("{}\n", machine());
+    println!("{}\n", describe_machine());
     let start = |program: PathBuf| {
         let cluster = Cluster::start_with(3, |node| {
-            own_address(node);
+            assign_own_address(node);
             node.program = Some(program.clone());
         });
         settle(&cluster); // new nodes run anti-entropy immediately, and then every ten minutes
         (cluster, program.file_name().unwrap().display().to_string())
     };
     let builds: Vec<_> = programs().into_iter().map(start).collect();
-    let (etcd, redis) = (servers::etcd(), servers::redis());
+    let (etcd, redis) = (servers::start_etcd(), servers::start_redis());
     for (name, servers) in [("etcd", &etcd), ("Redis", &redis)] {
         match servers {
             Some(_) => {}
@@ -180,7 +182,7 @@ fn main() {
     builds[0].0.block_on(async {
         let mut stores = Vec::new();
         for (cluster, name) in &builds {
-            stores.extend([kvd(cluster, name, false).await, kvd(cluster, name, true).await]);
+            stores.extend([connect_kvd(cluster, name, false).await, connect_kvd(cluster, name, true).await]);
         }
         if let Some(etcd) = &etcd {
             let mut shared = Vec::new();
@@ -188,12 +190,12 @@ fn main() {
                 shared.push(connection::channel(address).await);
             }
             let connection = |number: usize| Connection::etcd(&shared[number % 3]);
-            let clients = (0..AT_ONCE).map(|it| Client::new(it, connection(it))).collect();
+            let clients = (0..CONCURRENCY).map(|it| Client::new(it, connection(it))).collect();
             stores.push(Store { name: "etcd".into(), pids: etcd.pids(), clients });
         }
         if let Some(redis) = &redis {
             let mut clients = Vec::new();
-            for number in 0..AT_ONCE {
+            for number in 0..CONCURRENCY {
                 clients.push(Client::new(number, Connection::redis(&redis.addresses).await));
             }
             stores.push(Store { name: "Redis".into(), pids: redis.pids(), clients });
@@ -202,24 +204,24 @@ fn main() {
             store.fill().await;
         }
         for store in &mut stores {
-            store.measure(true, AT_ONCE, &mut Measured::default()).await; // warm-up, not reported
+            store.measure(true, CONCURRENCY, &mut RowStats::default()).await; // warm-up, not reported
         }
         println!("                        per second    p50 ms    p99 ms   CPU us/op    vs. etcd");
-        for (is_put, at_once) in [(true, AT_ONCE), (false, AT_ONCE), (true, 1), (false, 1)] {
-            let mut lines: Vec<_> = stores.iter().map(|it| (it.name.clone(), Measured::default())).collect();
+        for (is_put, concurrency) in [(true, CONCURRENCY), (false, CONCURRENCY), (true, 1), (false, 1)] {
+            let mut lines: Vec<_> = stores.iter().map(|it| (it.name.clone(), RowStats::default())).collect();
             for _ in 0..turns {
                 for (store, (_, sum)) in stores.iter_mut().zip(&mut lines) {
-                    store.measure(is_put, at_once, sum).await;
+                    store.measure(is_put, concurrency, sum).await;
                 }
             }
             let of_etcd = lines.iter().find(|(name, _)| *name == "etcd");
-            let of_etcd = of_etcd.map_or(f64::NAN, |(_, measured)| measured.cpu_us_each());
+            let of_etcd = of_etcd.map_or(f64::NAN, |(_, measured)| measured.cpu_us_per_op());
             for (name, measured) in &mut lines {
                 measured.latencies.sort_unstable();
-                let (latencies, cpu_us) = (&measured.latencies, measured.cpu_us_each());
+                let (latencies, cpu_us) = (&measured.latencies, measured.cpu_us_per_op());
                 let per_second = latencies.len() as f64 / measured.took.as_secs_f64();
                 println!(
-                    "{} {at_once:>2} {name:<12} {per_second:>14.0} {:>9.2} {:>9.2} {cpu_us:>11.1} {:>11.2}",
+                    "{} {concurrency:>2} {name:<12} {per_second:>14.0} {:>9.2} {:>9.2} {cpu_us:>11.1} {:>11.2}",
                     if is_put { "put" } else { "get" },
                     quantile_ms(latencies, 0.5),
                     quantile_ms(latencies, 0.99),
@@ -228,5 +230,5 @@ fn main() {
             }
         }
     });
-    println!("\n{}", machine());
+    println!("\n{}", describe_machine());
 }

@@ -31,10 +31,15 @@ impl Drop for Servers {
     }
 }
 
-fn begin(command: &mut Command, log: &Path) -> Child {
+fn spawn_logged(command: &mut Command, log: &Path) -> Child {
     let log = std::fs::File::create(log).expect("failed to create the log file");
     let errors = log.try_clone().expect("failed to duplicate the log file handle");
-    command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn().expect("failed to start the server")
+    command
+        .stdin(Stdio::null())
+        .stdout(log)
+        .stderr(errors)
+        .spawn()
+        .expect("failed to start the server")
 }
 
 /// Returns whether a program is in `PATH`.
@@ -48,7 +53,7 @@ fn port(address: &str) -> &str {
 }
 
 /// Starts three etcd members with default settings. Returns `None` if `etcd` is not installed.
-pub(crate) fn etcd() -> Option<Servers> {
+pub(crate) fn start_etcd() -> Option<Servers> {
     if !is_installed("etcd") {
         return None;
     }
@@ -64,7 +69,7 @@ pub(crate) fn etcd() -> Option<Servers> {
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-        begin(&mut etcd, &dir.path().join(format!("e{i}.log")))
+        spawn_logged(&mut etcd, &dir.path().join(format!("e{i}.log")))
     };
     let processes = members.iter().enumerate().map(start).collect();
     let addresses = members.into_iter().map(|(client, _)| client).collect();
@@ -73,7 +78,7 @@ pub(crate) fn etcd() -> Option<Servers> {
 
 /// Starts three Redis masters with one replica each, syncing every write to disk. Returns `None` if
 /// Redis is not installed. The masters' addresses come first, in slot order.
-pub(crate) fn redis() -> Option<Servers> {
+pub(crate) fn start_redis() -> Option<Servers> {
     if !is_installed("redis-server") || !is_installed("redis-cli") {
         return None;
     }
@@ -89,7 +94,7 @@ pub(crate) fn redis() -> Option<Servers> {
             .args(["--cluster-port", self::port(&bus), "--save", "", "--appendonly", "yes"])
             .args(["--appendfsync", "always", "--dir"])
             .arg(&home);
-        begin(&mut redis, &home.join("log"))
+        spawn_logged(&mut redis, &home.join("log"))
     };
     let processes = addresses.iter().map(start).collect();
     let servers = Servers { addresses, processes, _dir: dir };

@@ -3,7 +3,9 @@
 //! Where the specification leaves a choice, such as whether a tombstone has been collected yet, the
 //! model returns every permitted transition. The runner keeps those that match the cluster.
 
-use super::request::{Action, Condition, Context, Request, Response, Seen, Status, Value, WriteId};
+use super::request::{
+    Action, Condition, Context, ObservedWrites, Request, Response, Status, Value, WriteId,
+};
 use super::spec::Spec;
 use super::step::{
     ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport, TtlPolicy,
@@ -78,7 +80,7 @@ impl Version {
     }
 
     /// Returns the part of the value that survives a write with this context.
-    fn unseen(&self, seen: &Seen) -> Option<Self> {
+    fn remainder_after(&self, seen: &ObservedWrites) -> Option<Self> {
         if !self.writes().iter().any(|write| seen.values.contains(write)) {
             return Some(self.clone());
         }
@@ -99,10 +101,10 @@ impl Version {
 }
 
 #[derive(Clone, PartialEq, Debug)]
-enum Verdict {
+enum WriteOutcome {
     Written(WriteId, Option<i64>),
     NothingToDelete,
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 /// One possible state of a key.
@@ -114,7 +116,7 @@ pub(crate) struct State {
     /// seen.
     revision: Option<u64>,
     revision_max: u64,
-    history: Vec<(RequestId, Verdict)>,
+    history: Vec<(RequestId, WriteOutcome)>,
     /// Whether the key has never been written or its tombstone has been collected.
     is_blank: bool,
     has_collected_writes: bool,
@@ -132,7 +134,7 @@ pub(crate) struct Expected {
     sum: Option<i64>,
     revision: Revision,
     /// The meaning of the context in the response, if the model tracks it.
-    pub(crate) seen: Option<Seen>,
+    pub(crate) seen: Option<ObservedWrites>,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -240,7 +242,7 @@ impl State {
     }
 
     /// Returns the values that a read returns. Concurrent empty values count as one.
-    fn shown(&self) -> Vec<Version> {
+    fn visible_values(&self) -> Vec<Version> {
         let (empty, others): (Vec<_>, Vec<_>) =
             self.values.iter().cloned().partition(|version| version.bytes.is_empty());
         others.into_iter().chain(empty.into_iter().reduce(Version::merged)).collect()
@@ -253,13 +255,16 @@ impl State {
 
     /// Returns the values and their expiry times, as a dump or a backup must save them.
     pub(crate) fn snapshot(&self) -> Vec<(Bytes, u64)> {
-        self.shown().iter().map(|it| (it.bytes.clone(), *it.expires_at_ms.start())).collect()
+        self.visible_values()
+            .iter()
+            .map(|it| (it.bytes.clone(), *it.expires_at_ms.start()))
+            .collect()
     }
 
     /// Returns the writes that a client observes by reading the key.
-    pub(crate) fn seen(&self) -> Seen {
+    pub(crate) fn seen(&self) -> ObservedWrites {
         let values = self.values.iter().flat_map(Version::writes).collect();
-        Seen { values, version: Some(self.last_write) }
+        ObservedWrites { values, version: Some(self.last_write) }
     }
 
     /// Expires the values that have the short TTL.
@@ -287,9 +292,9 @@ impl State {
             Action::Touch => vec![self.touch(call)],
             Action::AddMember | Action::RemoveMember => self.change_member(call),
             Action::Load(bytes) => {
-                let has_same = matches!(&self.shown()[..], [only] if only.bytes == bytes);
+                let has_same = matches!(&self.visible_values()[..], [only] if only.bytes == bytes);
                 let kept = (has_same && call.request.ttl_ms.is_none()).then(|| self.unchanged());
-                let loaded = self.replaced(call, vec![call.version(bytes, call.ttl_ms())]);
+                let loaded = self.replace_values(call, vec![call.version(bytes, call.ttl_ms())]);
                 kept.into_iter().chain([loaded]).collect()
             }
             Action::Restore(saved) => self.restore(call, saved),
@@ -318,16 +323,16 @@ impl State {
         (Expected::default(), self.clone())
     }
 
-    fn answered(&self, status: Status) -> Transition {
+    fn respond_with(&self, status: Status) -> Transition {
         (Expected { status, ..Expected::default() }, self.clone())
     }
 
-    fn refused(&self, code: &'static str) -> Transition {
-        self.answered(Status::Rejected(vec![code]))
+    fn reject(&self, code: &'static str) -> Transition {
+        self.respond_with(Status::Rejected(vec![code]))
     }
 
     /// Returns the transition for a write that leaves exactly these values.
-    fn replaced(&self, call: &Call, values: Vec<Version>) -> Transition {
+    fn replace_values(&self, call: &Call, values: Vec<Version>) -> Transition {
         let next = Self {
             values,
             last_write: call.write,
@@ -345,11 +350,13 @@ impl State {
 
     fn read(&self, call: &Call) -> Transition {
         let is_current = |context: &Context| context.bytes == self.etag;
-        match call.condition().filter(|_| self.shown().len() == 1) {
-            Some(Condition::Absent) => self.answered(Status::NotModified),
-            Some(Condition::Changed(tag)) if is_current(tag) => self.answered(Status::NotModified),
+        match call.condition().filter(|_| self.visible_values().len() == 1) {
+            Some(Condition::Absent) => self.respond_with(Status::NotModified),
+            Some(Condition::Changed(tag)) if is_current(tag) => {
+                self.respond_with(Status::NotModified)
+            }
             Some(Condition::Unchanged(tags)) if !tags.iter().any(is_current) => {
-                self.refused("CONDITION_FAILED")
+                self.reject("CONDITION_FAILED")
             }
             _ => {
                 let seen = Some(self.seen());
@@ -366,25 +373,26 @@ impl State {
             ttl_ms: ttl_ms.clone(),
             ..version.clone()
         };
-        match self.shown().len() {
-            0 => self.refused("KEY_UNKNOWN"),
-            1 => self.replaced(call, self.values.iter().map(touched).collect()),
-            _ => self.refused("TOO_MANY_SIBLINGS"),
+        match self.visible_values().len() {
+            0 => self.reject("KEY_UNKNOWN"),
+            1 => self.replace_values(call, self.values.iter().map(touched).collect()),
+            _ => self.reject("TOO_MANY_SIBLINGS"),
         }
     }
 
     fn change_member(&self, call: &Call) -> Vec<Transition> {
         match call.action() {
             Action::AddMember if self.values.iter().any(|it| !it.bytes.is_empty()) => {
-                vec![self.refused("VALUE_EXISTS")]
+                vec![self.reject("VALUE_EXISTS")]
             }
             Action::AddMember => {
-                let added = self.replaced(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
+                let added =
+                    self.replace_values(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
                 let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
                 let is_same = call.ttl_ms() == 0 && self.values.iter().any(never_expires);
                 is_same.then(|| self.unchanged()).into_iter().chain([added]).collect()
             }
-            _ if self.has_value() => vec![self.replaced(call, Vec::new())],
+            _ if self.has_value() => vec![self.replace_values(call, Vec::new())],
             _ => vec![self.unchanged()],
         }
     }
@@ -401,11 +409,11 @@ impl State {
             may_be_kept: true,
             ..call.version(bytes, 0)
         };
-        let restored = self.replaced(call, saved.iter().enumerate().map(version).collect());
+        let restored = self.replace_values(call, saved.iter().enumerate().map(version).collect());
         // A value that an earlier restore wrote has already drifted.
         let is_close = |a: u64, b: u64| (a == 0) == (b == 0) && a.abs_diff(b) <= 60_000;
         let is_same = |a: &(Bytes, u64), b: &(Bytes, u64)| a.0 == b.0 && is_close(a.1, b.1);
-        let kept = pairing(&self.snapshot(), saved, is_same).map(|_| self.unchanged());
+        let kept = find_matching(&self.snapshot(), saved, is_same).map(|_| self.unchanged());
         kept.into_iter().chain([restored]).collect()
     }
 
@@ -421,8 +429,8 @@ impl State {
                     && call.request.transport != Transport::Http =>
             {
                 // A blind delete removes everything, but its client has still seen nothing.
-                let (expected, next) = self.replaced(call, Vec::new());
-                return (Expected { seen: Some(Seen::default()), ..expected }, next);
+                let (expected, next) = self.replace_values(call, Vec::new());
+                return (Expected { seen: Some(ObservedWrites::default()), ..expected }, next);
             }
             Some(context) => context.seen.clone(),
         };
@@ -436,14 +444,15 @@ impl State {
             let seen = Some(seen).filter(|_| !self.values.iter().any(Version::is_counter));
             return (Expected { seen, ..Expected::default() }, self.clone());
         }
-        let mut values: Vec<_> = self.values.iter().filter_map(|it| it.unseen(&seen)).collect();
+        let mut values: Vec<_> =
+            self.values.iter().filter_map(|it| it.remainder_after(&seen)).collect();
         if let Action::Put(bytes) = call.action() {
             values.push(call.version(bytes, call.ttl_ms()));
             seen.values.insert(call.write);
         } else if !self.has_value() {
             return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
         }
-        let (expected, next) = self.replaced(call, values);
+        let (expected, next) = self.replace_values(call, values);
         (Expected { seen: Some(seen), ..expected }, next)
     }
 
@@ -451,37 +460,37 @@ impl State {
         self.values.iter().map(|version| number(&version.bytes)).sum()
     }
 
-    fn recorded(&self, call: &Call) -> Option<&Verdict> {
+    fn recorded_outcome(&self, call: &Call) -> Option<&WriteOutcome> {
         self.history.iter().find(|(id, _)| Some(*id) == call.id()).map(|(_, verdict)| verdict)
     }
 
-    fn record(&mut self, call: &Call, verdict: Verdict) {
+    fn record(&mut self, call: &Call, verdict: WriteOutcome) {
         self.history.extend(call.id().map(|id| (id, verdict)));
     }
 
     /// Models an increment in a siblings keyspace. It merges all values into one counter, and its
     /// TTL applies only if the key has no values.
     fn add_to_counter(&self, call: &Call, by: i64) -> Transition {
-        if self.recorded(call).is_some() {
+        if self.recorded_outcome(call).is_some() {
             return (Expected { sum: self.sum(), ..Expected::default() }, self.clone());
         }
         let parts: Option<Vec<_>> = self.values.iter().map(Version::as_parts).collect();
-        let Some(parts) = parts else { return self.refused("NOT_A_NUMBER") };
+        let Some(parts) = parts else { return self.reject("NOT_A_NUMBER") };
         let existing = self.values.iter().cloned().reduce(Version::merged);
         let counter = existing.unwrap_or_else(|| call.version(&Bytes::new(), call.ttl_ms()));
         let increment = Part { write: call.write, amount: by, request: None };
         let counter = counter.with_parts([parts.concat(), vec![increment]].concat());
-        let (expected, mut next) = self.replaced(call, vec![counter]);
-        next.record(call, Verdict::Written(call.write, None));
+        let (expected, mut next) = self.replace_values(call, vec![counter]);
+        next.record(call, WriteOutcome::Written(call.write, None));
         (Expected { sum: next.sum(), seen: Some(next.seen()), ..expected }, next)
     }
 
     /// Models a put, delete or increment in a linearizable keyspace.
     fn write_register(&self, call: &Call) -> Vec<Transition> {
-        if let Some(verdict) = self.recorded(call) {
-            return vec![self.result(verdict)];
+        if let Some(verdict) = self.recorded_outcome(call) {
+            return vec![self.respond_with_outcome(verdict)];
         }
-        let unknown = self.answered(Status::Unknown);
+        let unknown = self.respond_with(Status::Unknown);
         let is_retry = call.request.is_retry;
         let is_fenced = self.history.iter().any(|(later, _)| supersedes(*later, call.id()));
         if is_fenced || (is_retry && self.has_collected_writes) {
@@ -490,14 +499,18 @@ impl State {
         let (verdict, mut next) = self.evaluate(call);
         next.record(call, verdict.clone());
         // The server may not be able to rule out that this key's tombstone was collected.
-        is_retry.then_some(unknown).into_iter().chain([next.result(&verdict)]).collect()
+        is_retry
+            .then_some(unknown)
+            .into_iter()
+            .chain([next.respond_with_outcome(&verdict)])
+            .collect()
     }
 
-    fn evaluate(&self, call: &Call) -> (Verdict, Self) {
+    fn evaluate(&self, call: &Call) -> (WriteOutcome, Self) {
         let matches = |context: &Context| match &context.seen {
             _ if context.bytes.is_empty() => self.is_blank,
-            Seen { version: None, .. } => false,
-            Seen { version, values } => {
+            ObservedWrites { version: None, .. } => false,
+            ObservedWrites { version, values } => {
                 *version == Some(self.last_write) || (self.is_blank && values.is_empty())
             }
         };
@@ -509,12 +522,13 @@ impl State {
             (None, Some(it)) if call.request.transport == Transport::Http => matches(it),
             _ => true,
         };
-        let written =
-            |values, sum| (Verdict::Written(call.write, sum), self.replaced(call, values).1);
+        let written = |values, sum| {
+            (WriteOutcome::Written(call.write, sum), self.replace_values(call, values).1)
+        };
         match (call.action(), self.sum()) {
-            _ if !holds => (Verdict::Refused("CONDITION_FAILED"), self.clone()),
+            _ if !holds => (WriteOutcome::Rejected("CONDITION_FAILED"), self.clone()),
             (Action::Put(bytes), _) => written(vec![call.version(bytes, call.ttl_ms())], None),
-            (Action::Add(_), None) => (Verdict::Refused("NOT_A_NUMBER"), self.clone()),
+            (Action::Add(_), None) => (WriteOutcome::Rejected("NOT_A_NUMBER"), self.clone()),
             (Action::Add(by), Some(number)) => {
                 let sum = number + by;
                 let mut counter = call.version(&sum.to_string().into(), call.ttl_ms());
@@ -524,21 +538,23 @@ impl State {
                 written(vec![counter], Some(sum))
             }
             _ if self.has_value() => written(Vec::new(), None),
-            _ => (Verdict::NothingToDelete, self.clone()),
+            _ => (WriteOutcome::NothingToDelete, self.clone()),
         }
     }
 
     /// Returns the transition for a request with this outcome, whether it is a first attempt or a
     /// retry.
-    fn result(&self, verdict: &Verdict) -> Transition {
+    fn respond_with_outcome(&self, verdict: &WriteOutcome) -> Transition {
         let (sum, revision, seen) = match *verdict {
-            Verdict::Refused(code) => return self.refused(code),
-            Verdict::Written(write, sum) if write == self.last_write => {
+            WriteOutcome::Rejected(code) => return self.reject(code),
+            WriteOutcome::Written(write, sum) if write == self.last_write => {
                 (sum, Revision::OfLastWrite, self.seen())
             }
-            Verdict::Written(_, sum) => (sum, Revision::None, Seen::default()),
-            Verdict::NothingToDelete if self.has_value() => (None, Revision::None, Seen::default()),
-            Verdict::NothingToDelete => (None, Revision::Unspecified, self.seen()),
+            WriteOutcome::Written(_, sum) => (sum, Revision::None, ObservedWrites::default()),
+            WriteOutcome::NothingToDelete if self.has_value() => {
+                (None, Revision::None, ObservedWrites::default())
+            }
+            WriteOutcome::NothingToDelete => (None, Revision::Unspecified, self.seen()),
         };
         (Expected { sum, revision, seen: Some(seen), ..Expected::default() }, self.clone())
     }
@@ -563,7 +579,9 @@ impl State {
         };
         is_revision_right
             && expected.sum.is_none_or(|sum| actual.sum == Some(sum))
-            && actual.siblings.is_none_or(|count| count.max(1) == self.shown().len().max(1) as u64)
+            && actual
+                .siblings
+                .is_none_or(|count| count.max(1) == self.visible_values().len().max(1) as u64)
     }
 
     fn accepts_revision(&mut self, revision: u64) -> bool {
@@ -575,7 +593,7 @@ impl State {
     /// Matches the expected values against a response, and returns the index in the response of
     /// each one.
     fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
-        let shown = self.shown();
+        let shown = self.visible_values();
         if actual.is_lower_bound {
             return (shown.len() >= actual.values.len()).then(Vec::new);
         }
@@ -589,7 +607,7 @@ impl State {
                     is_counter == version.is_counter() || (version.may_be_kept && version.dot.is_none())
                 })
         };
-        let order = pairing(&shown, &actual.values, fits)?;
+        let order = find_matching(&shown, &actual.values, fits)?;
         let mut revisions = actual.values.iter().filter_map(|value| value.revision);
         let is_right = |revision| match kind {
             Kind::Linearizable => self.accepts_revision(revision),
@@ -658,7 +676,11 @@ fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> boo
 }
 
 /// Finds a one-to-one assignment of `right` to `left` in which every pair satisfies `fits`.
-fn pairing<A, B>(left: &[A], right: &[B], fits: impl Fn(&A, &B) -> bool) -> Option<Vec<usize>> {
+fn find_matching<A, B>(
+    left: &[A],
+    right: &[B],
+    fits: impl Fn(&A, &B) -> bool,
+) -> Option<Vec<usize>> {
     fn extend(order: &mut Vec<usize>, size: usize, fits: &dyn Fn(usize, usize) -> bool) -> bool {
         order.len() == size
             || (0..size).any(|next| {

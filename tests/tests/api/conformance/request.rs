@@ -12,11 +12,11 @@ pub(crate) type WriteId = usize;
 pub(crate) struct Context {
     pub(crate) bytes: Bytes,
     pub(crate) key: usize,
-    pub(crate) seen: Seen,
+    pub(crate) seen: ObservedWrites,
 }
 
 #[derive(Clone, Default, PartialEq, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedWrites {
     /// The values and increments that the client saw.
     pub(crate) values: BTreeSet<WriteId>,
     /// In a linearizable keyspace, the last write; 0 if there was none. `None` matches nothing.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tests::{eventually, random_bytes};
 
 /// Shrinking stops after this long and reports the shortest failure so far.
-const SHRINK_FOR: Duration = Duration::from_secs(20);
+const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// The distance between the write IDs of two items. A restore uses one ID for each value.
 const IDS_PER_ITEM: usize = 1000;
@@ -40,7 +40,7 @@ impl Runner<'_> {
 
     /// Removes steps and options for as long as the sequence still fails, and describes the result.
     pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut why): (usize, String)) -> String {
-        let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_FOR);
+        let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_TIME_LIMIT);
         let mut skipped = 0;
         while Instant::now() < until {
             let Some(candidate) = simplifications(&steps).nth(skipped) else { break };

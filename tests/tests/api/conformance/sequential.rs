@@ -9,8 +9,8 @@ use super::spec::Spec;
 use super::step::{GC_AFTER_MS, Keyspace};
 use std::collections::VecDeque;
 use std::sync::Mutex;
-use tests::process::{Cluster, ok};
-use tests::rng::{Rng, seed_of_run};
+use tests::process::{Cluster, run_ok};
+use tests::rng::{Rng, test_seed};
 
 /// The run fails if this many additional operations do not complete the coverage.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
@@ -32,22 +32,22 @@ fn every_response_matches_the_reference_model() {
     let (spec, keyspaces) = (Spec::read(), Keyspace::all());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
-    keyspaces.iter().for_each(|keyspace| _ = ok(cluster.kvctl(&keyspace.create_args())));
-    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     tests::topology::wait_until_level_active(&cluster);
     let untested = Coverage::required(&spec, &keyspaces);
     let size = untested.size();
     let progress = Mutex::new(Progress {
         idle_keyspaces: keyspaces.into(),
         untested,
-        rng: Rng::new(seed_of_run()),
+        rng: Rng::new(test_seed()),
         operations: 0,
         failure: None,
     });
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
     std::thread::scope(|scope| {
         for _ in 0..workers {
-            scope.spawn(|| work(&spec, Clients::connect(&addresses), &progress, operations));
+            scope.spawn(|| run_worker(&spec, Clients::connect(&addresses), &progress, operations));
         }
     });
     let progress = progress.into_inner().unwrap();
@@ -58,7 +58,7 @@ fn every_response_matches_the_reference_model() {
     eprintln!("{} operations covered {size}", progress.operations);
 }
 
-fn work(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, operations: usize) {
+fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, operations: usize) {
     loop {
         let mut shared = progress.lock().unwrap();
         let extra = if shared.untested.is_complete() { 0 } else { EXTRA_OPERATIONS_MAX };

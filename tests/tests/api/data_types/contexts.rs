@@ -1,9 +1,11 @@
 //! Tests that causal contexts and stored clocks stay small without compromising safety.
 
-use super::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
+use super::fixture::{
+    BLIND, Key, Reply, configure, create_keyspace, kill_replicas, now_ms, start, wait_until_ready,
+};
 use std::path::PathBuf;
 use tests::eventually;
-use tests::process::{Cluster, Node, ok, start_all};
+use tests::process::{Cluster, Node, run_ok, start_all};
 use tests::size;
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
@@ -60,7 +62,7 @@ fn chained_puts_never_cover_a_concurrent_value() {
 fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
     let mut cluster = start(5);
     // The same name has the same replicas in both keyspaces.
-    create(&cluster, "other", "");
+    create_keyspace(&cluster, "other", "");
     let [chained, replaced] = ["default", "other"].map(|it| Key::new(&cluster, it, "k"));
     let first = chained.put_all(0, "0", &[]);
     let (replicas, fallbacks) = kill_replicas(&mut cluster, &chained);
@@ -86,11 +88,11 @@ fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
 /// Each crash gives each replica a new actor for each key.
 #[test]
 fn crashes_leave_small_contexts_clocks_and_counters() {
-    let mut cluster = ready(Cluster::start_with(3, |node| {
+    let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {
         configure(node);
         node.env.push(("KVD_GC_AFTER", "off".into()));
     }));
-    create(&cluster, "strict", "--mode strict");
+    create_keyspace(&cluster, "strict", "--mode strict");
     let [value, idle, counter] = ["value", "idle", "n"].map(|it| Key::new(&cluster, "strict", it));
     let crashes = size(8, 500);
     let mut last = value.put(0, "first", &[]);
@@ -147,7 +149,7 @@ fn crashes_leave_small_contexts_clocks_and_counters() {
 }
 
 #[test]
-fn no_actor_is_retired_while_a_replica_with_an_old_value_is_away() {
+fn no_actor_is_retired_while_a_stale_replica_is_down() {
     let mut cluster = start(3);
     let [replaced, deleted] = ["replaced", "deleted"].map(|it| Key::new(&cluster, "default", it));
     let keys = [&replaced, &deleted];
@@ -164,18 +166,18 @@ fn no_actor_is_retired_while_a_replica_with_an_old_value_is_away() {
     deleted.delete(0, &[]);
     // Without the hints, only the clocks of n1 and n2 show that the copies on n3 are obsolete.
     for holder in ["n1", "n2"] {
-        ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
+        run_ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
     }
     let until_ms = now_ms() + 4000; // four times --gc-after
     eventually("tombstone collection to have had time to run", || {
-        let clock = cluster.copy(0, "n1", b"replaced").clock;
+        let clock = cluster.read_copy(0, "n1", b"replaced").clock;
         assert!(clock.split_whitespace().count() > CLOCK_ENTRIES_MAX, "{clock}");
         (now_ms() > until_ms).then_some(())
     });
 
     cluster.nodes[2].start();
     wait_until_healed(&cluster);
-    ok(cluster.kvctl(&["repair", "start"]));
+    run_ok(cluster.kvctl(&["repair", "start"]));
     wait_for_retirement(&cluster, &replaced);
     assert_eq!(replaced.get_all(2).values(), ["new"]);
     deleted.get_all(2).expect(404);
@@ -191,7 +193,7 @@ fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
         node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "2".into()));
     });
     let keys = ["put", "deleted", "counter"].map(|keyspace| {
-        create(&cluster, keyspace, "--n 1");
+        create_keyspace(&cluster, keyspace, "--n 1");
         Key::new(&cluster, keyspace, "k")
     });
     let [put, deleted, counter] = &keys;

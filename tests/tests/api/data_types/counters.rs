@@ -1,16 +1,16 @@
 //! Counters and set members in siblings keyspaces.
 
 use super::fixture::{
-    BLIND, HOUR_MS, Key, LOCAL, create, heal, isolate_n3, kill_replicas, now_ms, start, start_in,
-    ttl, wait_until_past,
+    BLIND, HOUR_MS, Key, SINGLE_REPLICA_QUORUM, create_keyspace, heal, isolate_n3, kill_replicas,
+    now_ms, start, start_in, ttl, wait_until_past,
 };
 use rustix::process::Signal;
-use tests::http::ask;
-use tests::process::{ok, text};
+use tests::http::send_request;
+use tests::process::{run_ok, text};
 use tests::topology::{json, wait_until_all_up, wait_until_healed};
 
 #[test]
-fn every_kind_of_read_shows_a_counter_as_one_sum() {
+fn every_kind_of_read_returns_a_counter_as_one_sum() {
     let cluster = start(3);
     let key = Key::new(&cluster, "default", "hits");
     assert_eq!([key.add(0, 10, &[]).sum(), key.add(1, 20, &[]).sum()], [10, 30]);
@@ -22,20 +22,25 @@ fn every_kind_of_read_shows_a_counter_as_one_sum() {
     let [sum] = &key.siblings(&cluster)[..] else { panic!("{:?}", key.siblings(&cluster)) };
     assert_eq!((&sum.value[..], sum.size, sum.is_counter), (&b"30"[..], 2, true));
     for (method, body) in [("GET", ""), ("POST", r#"{"key":"hits"}"#)] {
-        let line = ask(&cluster.nodes[2].address, (method, "/v1/kv/default"), &[], body.as_bytes());
+        let line = send_request(
+            &cluster.nodes[2].address,
+            (method, "/v1/kv/default"),
+            &[],
+            body.as_bytes(),
+        );
         let values = line.json()["values"].as_array().unwrap().clone();
         assert_eq!(values.iter().map(|it| &it["value"]).collect::<Vec<_>>(), ["30"], "{method}");
     }
-    assert_eq!(json(&ok(cluster.kvctl(&["dump"])))["value_b64"], "MzA=", "a dump has one line");
-    assert_eq!(text(&ok(cluster.kvctl(&["get", "hits"]))), "30");
-    assert_eq!(text(&ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
+    assert_eq!(json(&run_ok(cluster.kvctl(&["dump"])))["value_b64"], "MzA=", "a dump has one line");
+    assert_eq!(text(&run_ok(cluster.kvctl(&["get", "hits"]))), "30");
+    assert_eq!(text(&run_ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
 }
 
 #[test(needs(NETWORK))]
-fn an_add_sees_the_adds_from_across_a_cut_link() {
-    tests::net::within(|net| {
+fn increment_observes_increments_across_a_cut_link() {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "strict", "--mode strict");
+        create_keyspace(&cluster, "strict", "--mode strict");
         let key = Key::new(&cluster, "strict", "n");
         net.cut(0, 1);
         (1..=50).for_each(|sum| assert_eq!(key.add(0, 1, &[]).sum(), sum));
@@ -44,10 +49,10 @@ fn an_add_sees_the_adds_from_across_a_cut_link() {
 }
 
 #[test(needs(NETWORK))]
-fn an_add_sees_a_delete_from_across_a_cut_link() {
-    tests::net::within(|net| {
+fn increment_observes_a_delete_across_a_cut_link() {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "strict", "--mode strict");
+        create_keyspace(&cluster, "strict", "--mode strict");
         net.cut(0, 1);
         let keys = [(0, 1, 0), (0, 1, 1), (0, 0, 1), (0, 2, 1)].map(|(first, deleter, second)| {
             let key = Key::new(&cluster, "strict", &format!("n-{first}-{deleter}-{second}"));
@@ -105,7 +110,7 @@ fn a_write_resets_only_the_increments_that_its_context_observed() {
 }
 
 #[test]
-fn numeric_siblings_are_a_conflict_until_an_add_adopts_them() {
+fn numeric_siblings_conflict_until_an_increment_merges_them() {
     let cluster = start(3);
     let key = Key::new(&cluster, "default", "n");
     key.put(0, "10", &[BLIND]);
@@ -120,11 +125,11 @@ fn numeric_siblings_are_a_conflict_until_an_add_adopts_them() {
 }
 
 #[test]
-fn an_add_keeps_the_expiry_of_the_value_that_it_adopts() {
+fn increment_keeps_the_expiry_of_the_existing_value() {
     let cluster = start(3);
     let keys = [0, 1].map(|via| {
         let key = Key::new(&cluster, "default", &format!("stock-{via}"));
-        let expiry_ms = tests::one_of_three("an add within the TTL", || {
+        let expiry_ms = tests::try_three_times("an add within the TTL", || {
             key.put(0, "100", &[ttl("3s")]);
             let (before, added, after) = (key.get(0), key.add(via, -1, &[]), key.get(2));
             if before.expiry_ms().unwrap() <= now_ms() {
@@ -142,10 +147,10 @@ fn an_add_keeps_the_expiry_of_the_value_that_it_adopts() {
 }
 
 #[test]
-fn adopted_values_expire_together_at_the_latest_expiry() {
+fn values_merged_into_a_counter_expire_at_the_latest_expiry() {
     let cluster = start(3);
     let key = Key::new(&cluster, "default", "n");
-    let (earlier_ms, latest_ms) = tests::one_of_three("an add within the TTL", || {
+    let (earlier_ms, latest_ms) = tests::try_three_times("an add within the TTL", || {
         key.put(0, "10", &[ttl("1h")]);
         let latest_ms = key.get(0).expiry_ms();
         key.put(1, "20", &[BLIND, ttl("2s")]);
@@ -161,10 +166,10 @@ fn adopted_values_expire_together_at_the_latest_expiry() {
 }
 
 #[test(needs(NETWORK))]
-fn both_sides_of_a_partition_count_and_adopt_a_value_once() {
-    tests::net::within(|net| {
+fn increments_on_both_sides_of_a_partition_count_the_initial_value_once() {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "local", LOCAL);
+        create_keyspace(&cluster, "local", SINGLE_REPLICA_QUORUM);
         let [adopted, reset] = ["adopted", "reset"].map(|name| Key::new(&cluster, "local", name));
         adopted.put_all(0, "100", &[]);
         reset.add(2, 1000, &[]).expect(200);
@@ -180,10 +185,10 @@ fn both_sides_of_a_partition_count_and_adopt_a_value_once() {
 }
 
 #[test]
-fn a_strict_add_without_a_read_quorum_is_not_applied() {
+fn strict_increment_without_a_read_quorum_is_not_applied() {
     let mut cluster = start(3);
-    create(&cluster, "strict", "--mode strict --r 3 --w 1");
-    create(&cluster, "sloppy", "--r 3 --w 1");
+    create_keyspace(&cluster, "strict", "--mode strict --r 3 --w 1");
+    create_keyspace(&cluster, "sloppy", "--r 3 --w 1");
     let [strict, sloppy] = ["strict", "sloppy"].map(|keyspace| Key::new(&cluster, keyspace, "n"));
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
@@ -196,7 +201,7 @@ fn a_strict_add_without_a_read_quorum_is_not_applied() {
 }
 
 #[test]
-fn an_add_is_not_forwarded_again_when_a_replica_pauses() {
+fn increment_is_not_forwarded_again_when_a_replica_pauses() {
     let cluster = start(4);
     let key = Key::new(&cluster, "default", "n");
     let (replicas, others) = key.locate(&cluster);
@@ -241,7 +246,7 @@ fn fallbacks_keep_counting_while_all_replicas_are_down() {
 #[test]
 fn a_member_added_concurrently_at_two_nodes_is_present() {
     let cluster = start(3);
-    create(&cluster, "sets", "--group-by /");
+    create_keyspace(&cluster, "sets", "--group-by /");
     for keyspace in ["sets", "default"] {
         let member = Key::new(&cluster, keyspace, "tags/red");
         member.put(0, "", &[BLIND, ttl("2h")]);

@@ -3,9 +3,9 @@
 use proto::v1::{GetRequest, LocateRequest, Sibling};
 use std::time::SystemTime;
 use tests::eventually;
-use tests::http::{Answer, ask};
+use tests::http::{HttpResponse, send_request};
 use tests::net::Net;
-use tests::process::{Cluster, Node, ok, text};
+use tests::process::{Cluster, Node, run_ok, text};
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
 /// The default `proxy_buffer_size` of nginx. A response with larger headers becomes a 502.
@@ -15,7 +15,7 @@ const HEADER_BYTES_MAX: usize = 4096;
 const CONTEXT_CHARS_MAX: usize = 512;
 
 /// Flags for a keyspace in which a single replica serves every request, even if it is isolated.
-pub(crate) const LOCAL: &str = "--mode strict --r 1 --w 1";
+pub(crate) const SINGLE_REPLICA_QUORUM: &str = "--mode strict --r 1 --w 1";
 
 /// The header of a blind write: an empty context.
 pub(crate) const BLIND: (&str, &str) = ("kvd-context", "kvc1.");
@@ -30,24 +30,24 @@ pub(crate) fn configure(node: &mut Node) {
 }
 
 pub(crate) fn start(nodes: usize) -> Cluster {
-    ready(Cluster::start_with(nodes, configure))
+    wait_until_ready(Cluster::start_with(nodes, configure))
 }
 
 pub(crate) fn start_in(net: &Net, nodes: usize) -> Cluster {
-    ready(net.cluster_with(nodes, configure))
+    wait_until_ready(net.cluster_with(nodes, configure))
 }
 
-pub(crate) fn ready(cluster: Cluster) -> Cluster {
+pub(crate) fn wait_until_ready(cluster: Cluster) -> Cluster {
     wait_until_all_up(&cluster);
     wait_until_level_active(&cluster);
     cluster
 }
 
 /// Creates a keyspace with the given `kvctl` flags, and waits until all nodes serve it.
-pub(crate) fn create(cluster: &Cluster, keyspace: &str, flags: &str) {
+pub(crate) fn create_keyspace(cluster: &Cluster, keyspace: &str, flags: &str) {
     let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
-    ok(cluster.kvctl(&["keyspaces", "create", keyspace]).args_of(&flags));
-    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", keyspace]).with_args(&flags));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
 }
 
 /// Partitions n3 from n1 and n2, and waits until both sides have detected it.
@@ -99,7 +99,7 @@ pub(crate) fn race<A: Send, B>(
 
 /// A response, with accessors that fail the test if it is of another kind.
 #[derive(Debug)]
-pub(crate) struct Reply(pub(crate) Answer);
+pub(crate) struct Reply(pub(crate) HttpResponse);
 
 impl Reply {
     pub(crate) fn status(&self) -> u16 {
@@ -207,7 +207,7 @@ impl Key {
         let timeout = Some("timeout=30s").filter(|_| !query.contains("timeout="));
         let query: Vec<&str> = query.split_terminator('&').chain(timeout).collect();
         let path = format!("/v1/kv/{}/{}?{}", self.keyspace, self.name, query.join("&"));
-        Reply(ask(&self.addresses[via], (method, &path), headers, body))
+        Reply(send_request(&self.addresses[via], (method, &path), headers, body))
     }
 
     pub(crate) fn get(&self, via: usize) -> Reply {
@@ -254,7 +254,7 @@ impl Key {
     /// Returns the number of entries in the largest clock that any node stores for the key.
     pub(crate) fn clock_entries(&self, cluster: &Cluster) -> usize {
         let entries = |node: &Node| {
-            let copy = cluster.copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());
+            let copy = cluster.read_copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());
             copy.clock.split_whitespace().count()
         };
         cluster.nodes.iter().map(entries).max().unwrap()

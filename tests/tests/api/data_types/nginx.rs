@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 use tests::eventually;
 use tests::process::{Cluster, free_address};
-use tests::requirements::{Requirement, tools};
+use tests::requirements::{Requirement, require_tools};
 
 const PROGRAM: &str = "/usr/sbin/nginx";
 
 pub(crate) const NGINX: Requirement =
-    Requirement { name: "a load balancer", probe: || tools(&[PROGRAM]) };
+    Requirement { name: "a load balancer", probe: || require_tools(&[PROGRAM]) };
 
 /// The user and group ID of `nobody`.
 const NOBODY: u32 = 65534;

@@ -1,18 +1,18 @@
 //! A touch changes the expiry of a version and nothing else.
 
 use super::fixture::{
-    BLIND, HOUR_MS, Key, LOCAL, configure, create, heal, isolate_n3, now_ms, race, ready, start,
-    start_in, ttl, wait_until_past,
+    BLIND, HOUR_MS, Key, SINGLE_REPLICA_QUORUM, configure, create_keyspace, heal, isolate_n3,
+    now_ms, race, start, start_in, ttl, wait_until_past, wait_until_ready,
 };
 use tests::faults::Shim;
 use tests::process::{Cluster, Node};
-use tests::{one_of_three, random_bytes};
+use tests::{random_bytes, try_three_times};
 
 const KEYSPACES: [(&str, &str); 3] =
     [("siblings", ""), ("newest", "--conflicts newest"), ("bounded", "--ttl-max 12h")];
 
 fn with_keyspaces(cluster: Cluster) -> Cluster {
-    KEYSPACES.iter().for_each(|(name, flags)| create(&cluster, name, flags));
+    KEYSPACES.iter().for_each(|(name, flags)| create_keyspace(&cluster, name, flags));
     cluster
 }
 
@@ -28,7 +28,7 @@ fn repeat_race(run: impl Fn(&Key, usize, usize)) {
 }
 
 #[test]
-fn a_touch_that_races_a_delete_never_brings_the_session_back() {
+fn touch_racing_a_delete_never_resurrects_the_value() {
     repeat_race(|key, one, other| {
         let (touch, _) = race(|| key.touch(one, "2h"), || key.delete(other, &[]));
         assert!(matches!(touch.status(), 204 | 404), "{touch:?}");
@@ -60,7 +60,7 @@ fn two_racing_touches_leave_one_value_with_one_of_their_expiries() {
 }
 
 #[test]
-fn a_touch_keeps_the_version_and_may_shorten_its_life() {
+fn touch_keeps_the_version_and_may_shorten_its_ttl() {
     let cluster = with_keyspaces(start(3));
     for (keyspace, _) in KEYSPACES {
         let key = Key::new(&cluster, keyspace, "session");
@@ -94,10 +94,10 @@ fn a_touch_keeps_the_version_and_may_shorten_its_life() {
 }
 
 #[test(needs(PRELOAD))]
-fn a_touch_at_a_node_whose_clock_is_ahead_beats_no_later_write() {
+fn touch_on_a_node_with_a_fast_clock_does_not_override_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let shim = Shim::build(dir.path());
-    let cluster = with_keyspaces(ready(Cluster::start_with(3, |node| {
+    let cluster = with_keyspaces(wait_until_ready(Cluster::start_with(3, |node| {
         configure(node);
         if node.name == "n1" {
             node.env.extend(shim.clock_ahead_seconds(2));
@@ -119,11 +119,11 @@ fn a_touch_at_a_node_whose_clock_is_ahead_beats_no_later_write() {
 }
 
 #[test(needs(NETWORK))]
-fn a_write_beats_a_later_touch_from_the_other_side_of_a_partition() {
-    tests::net::within(|net| {
+fn write_overrides_a_later_touch_from_the_other_side_of_a_partition() {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "siblings", LOCAL);
-        create(&cluster, "newest", &format!("{LOCAL} --conflicts newest"));
+        create_keyspace(&cluster, "siblings", SINGLE_REPLICA_QUORUM);
+        create_keyspace(&cluster, "newest", &format!("{SINGLE_REPLICA_QUORUM} --conflicts newest"));
         let keys = ["siblings", "newest"].map(|keyspace| {
             ["deleted", "replaced", "touched"].map(|name| Key::new(&cluster, keyspace, name))
         });
@@ -148,18 +148,18 @@ fn a_write_beats_a_later_touch_from_the_other_side_of_a_partition() {
 
 #[test(needs(NETWORK))]
 fn a_replica_that_missed_a_touch_does_not_erase_the_extended_value() {
-    tests::net::within(|net| {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "siblings", LOCAL);
-        create(&cluster, "newest", &format!("{LOCAL} --conflicts newest"));
-        create(&cluster, "bounded", &format!("{LOCAL} --ttl-max 12h"));
+        create_keyspace(&cluster, "siblings", SINGLE_REPLICA_QUORUM);
+        create_keyspace(&cluster, "newest", &format!("{SINGLE_REPLICA_QUORUM} --conflicts newest"));
+        create_keyspace(&cluster, "bounded", &format!("{SINGLE_REPLICA_QUORUM} --ttl-max 12h"));
         let merged = ["siblings", "newest", "bounded"].map(|it| Key::new(&cluster, it, "merged"));
         let [blind, informed, counter] =
             ["blind", "context-of-404", "counter"].map(|it| Key::new(&cluster, "siblings", it));
         let values = || merged.iter().chain([&blind, &informed]);
         let all = || values().chain([&counter]);
 
-        let expired_ms = one_of_three("touching the values before they expire", || {
+        let expired_ms = try_three_times("touching the values before they expire", || {
             heal(net, &cluster);
             values().for_each(|key| _ = key.put_all(0, "old", &[ttl("5s")]));
             counter.delete(0, &[]);
@@ -188,9 +188,9 @@ fn a_replica_that_missed_a_touch_does_not_erase_the_extended_value() {
 }
 
 #[test]
-fn under_a_maximum_ttl_a_touch_needs_a_majority_of_the_replicas() {
+fn touch_requires_a_majority_in_a_max_ttl_keyspace() {
     let mut cluster = start(4);
-    create(&cluster, "bounded", "--r 1 --w 1 --ttl-max 12h");
+    create_keyspace(&cluster, "bounded", "--r 1 --w 1 --ttl-max 12h");
     let key = Key::new(&cluster, "bounded", "session");
     key.put_all(0, "value", &[ttl("1h")]);
     let (replicas, others) = key.locate(&cluster);
@@ -210,10 +210,10 @@ fn under_a_maximum_ttl_a_touch_needs_a_majority_of_the_replicas() {
 /// minute.
 #[test(needs(NETWORK))]
 #[ignore = "waits for more than a minute; .ci/release runs it"]
-fn removal_under_a_maximum_ttl_neither_loses_nor_restores_a_touched_value() {
-    tests::net::within(|net| {
+fn max_ttl_cleanup_neither_loses_nor_resurrects_a_touched_value() {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "bounded", "--mode strict --ttl-max 10s");
+        create_keyspace(&cluster, "bounded", "--mode strict --ttl-max 10s");
         let [extended, replaced] =
             ["extended", "replaced"].map(|it| Key::new(&cluster, "bounded", it));
         let keep_alive = |what, is_done: &dyn Fn() -> bool| {
@@ -228,7 +228,7 @@ fn removal_under_a_maximum_ttl_neither_loses_nor_restores_a_touched_value() {
         net.split(&[0, 1], &[2]);
         replaced.put(0, "new", &[ttl("100ms")]);
         let is_removed =
-            |key: &Key| !cluster.copy_in("bounded", 0, "n1", key.name.as_bytes()).present;
+            |key: &Key| !cluster.read_copy_in("bounded", 0, "n1", key.name.as_bytes()).present;
         let removable_ms = now_ms() + 85_000;
         keep_alive("the grace period to pass", &|| now_ms() > removable_ms);
 
@@ -245,7 +245,7 @@ fn removal_under_a_maximum_ttl_neither_loses_nor_restores_a_touched_value() {
 }
 
 #[test]
-fn a_touch_moves_the_expiry_of_a_whole_counter() {
+fn touch_updates_the_expiry_of_a_whole_counter() {
     let cluster = start(3);
     let key = Key::new(&cluster, "default", "n");
     (0..3).for_each(|via| _ = key.add(via, 10, &[]).expect(200));

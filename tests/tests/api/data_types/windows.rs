@@ -1,25 +1,26 @@
 //! Counters with a TTL, as a fixed-window rate limiter uses them.
 
 use super::fixture::{
-    HOUR_MS, Key, LOCAL, create, heal, isolate_n3, now_ms, start, start_in, ttl, wait_until_past,
+    HOUR_MS, Key, SINGLE_REPLICA_QUORUM, create_keyspace, heal, isolate_n3, now_ms, start,
+    start_in, ttl, wait_until_past,
 };
-use tests::process::{ok, text};
-use tests::{eventually, one_of_three};
+use tests::process::{run_ok, text};
+use tests::{eventually, try_three_times};
 
 #[test]
 fn a_ttl_starts_a_window_in_a_siblings_keyspace() {
-    a_ttl_starts_a_window_and_never_extends_it("");
+    check_ttl_starts_but_never_extends_a_window("");
 }
 
 #[test]
 fn a_ttl_starts_a_window_in_a_linearizable_keyspace() {
-    a_ttl_starts_a_window_and_never_extends_it("--mode linearizable");
+    check_ttl_starts_but_never_extends_a_window("--mode linearizable");
 }
 
-fn a_ttl_starts_a_window_and_never_extends_it(flags: &str) {
+fn check_ttl_starts_but_never_extends_a_window(flags: &str) {
     let cluster = start(3);
-    create(&cluster, "plain", flags);
-    create(&cluster, "hourly", &format!("{flags} --ttl 1h --ttl-max 2h"));
+    create_keyspace(&cluster, "plain", flags);
+    create_keyspace(&cluster, "hourly", &format!("{flags} --ttl 1h --ttl-max 2h"));
 
     for (keyspace, first) in [("hourly", &[][..]), ("plain", &[ttl("1h")])] {
         let (key, sent_ms) = (Key::new(&cluster, keyspace, "long"), now_ms());
@@ -43,7 +44,7 @@ fn a_ttl_starts_a_window_and_never_extends_it(flags: &str) {
     refused.get(0).expect(404);
 
     assert_eq!(
-        text(&ok(cluster.kvctl(&["-k", "plain", "incr", "cli", "--ttl", "1h"]))).trim(),
+        text(&run_ok(cluster.kvctl(&["-k", "plain", "incr", "cli", "--ttl", "1h"]))).trim(),
         "1"
     );
     assert!(Key::new(&cluster, "plain", "cli").get(0).expiry_ms().is_some());
@@ -65,14 +66,14 @@ fn a_ttl_starts_a_window_and_never_extends_it(flags: &str) {
 
 #[test(needs(NETWORK))]
 fn windows_from_both_sides_of_a_partition_merge_only_if_they_overlap() {
-    tests::net::within(|net| {
+    tests::net::with_private_network(|net| {
         let cluster = start_in(net, 3);
-        create(&cluster, "local", LOCAL);
+        create_keyspace(&cluster, "local", SINGLE_REPLICA_QUORUM);
         let key = |name: &str| Key::new(&cluster, "local", name);
         let [stale, successive, overlapping] = ["stale", "successive", "overlapping"].map(key);
 
         // n3 keeps a window of `stale` that ends while it is isolated.
-        one_of_three("replicating a window before it ends", || {
+        try_three_times("replicating a window before it ends", || {
             stale.delete(0, &[]);
             stale.add(0, 100, &[ttl("2s")]).expect(200);
             (stale.get_all(0).status() == 200).then_some(()).ok_or("the window ended first".into())

@@ -4,19 +4,20 @@ use proto::client::Client;
 use proto::v1::{ErrorCode, Plan};
 use std::time::Duration;
 use tests::process::{Cluster, run};
-use tests::scenario::prepare;
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, all_there, change, code, exits, has_member, op, plan, put_all, reweight, try_apply,
-    try_apply_as, try_plan, tune, wait_until_all_up, wait_until_done, wait_until_settled, weight,
+    add, apply_changes, assert_all_present, assert_exit_code, error_code, has_member, op_status,
+    plan, put_all, reweight, set_quorum, try_apply, try_apply_as, try_plan, wait_until_all_up,
+    wait_until_done, wait_until_settled, weight,
 };
 use tests::{eventually, net};
 
 /// The node that applied the change was partitioned, and crashed before it could propagate the
 /// change.
 #[test(needs(NETWORK))]
-fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
-    net::within(|net| {
-        let mut cluster = net.cluster_with(4, prepare);
+fn change_known_only_to_a_crashed_node_takes_effect_after_its_restart() {
+    net::with_private_network(|net| {
+        let mut cluster = net.cluster_with(4, configure_fast_repair);
         put_all(&cluster, &cluster.client(0), "default", 30, "v");
         let (one, alone) = (cluster.client(0), cluster.client(3));
         let kept = plan(&cluster, &alone, vec![reweight("n1", 3)]);
@@ -24,9 +25,15 @@ fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
         let kept = try_apply_as("kept", &cluster, &alone, &kept, &["minority"]).unwrap();
         cluster.nodes[3].kill();
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-        assert!(op(&cluster, &one, "kept").is_none(), "no other node may know the operation");
-        exits(&run(cluster.kvctl_via(0, &["ops", "wait", "kept", "--timeout", "30s"])), 3);
-        let other = change(&cluster, &one, vec![reweight("n2", 2)]);
+        assert!(
+            op_status(&cluster, &one, "kept").is_none(),
+            "no other node may know the operation"
+        );
+        assert_exit_code(
+            &run(cluster.kvctl_via(0, &["ops", "wait", "kept", "--timeout", "30s"])),
+            3,
+        );
+        let other = apply_changes(&cluster, &one, vec![reweight("n2", 2)]);
         // Heal only now, because the kernel keeps retransmitting data that a dead process had sent.
         net.heal();
         cluster.nodes[3].start();
@@ -35,28 +42,28 @@ fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
         });
         for (via, id) in [(0, "kept"), (3, &kept.id), (3, &other.id), (1, &other.id)] {
             let wait = ["ops", "wait", id, "--timeout", "60s"];
-            exits(&run(cluster.kvctl_via(via, &wait)), 0);
+            assert_exit_code(&run(cluster.kvctl_via(via, &wait)), 0);
         }
-        all_there(&cluster, "default", 30, "v", 3);
+        assert_all_present(&cluster, "default", 30, "v", 3);
     });
 }
 
 /// Whenever a node is killed during an apply, it has either persisted the change or not, and all
 /// other nodes eventually agree with it.
 #[test(long)]
-fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() {
-    let mut cluster = Cluster::start_with(4, prepare);
+fn change_is_atomic_when_its_coordinator_is_killed() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let mut made = 0;
     for (round, delay_ms) in [1, 4, 8, 15, 30, 60].into_iter().enumerate() {
         let (weight_now, name) = (round as u32 + 2, format!("ci-{round}"));
         let alone = cluster.client(3);
-        let wanted = eventually("a plan", || {
+        let planned = eventually("a plan", || {
             try_plan(&cluster, &alone, vec![reweight("n1", weight_now)]).ok()
         });
         let address = cluster.nodes[3].address.clone();
         let asking = {
-            let (wanted, name) = (wanted.clone(), name.clone());
-            std::thread::spawn(move || apply_at(&address, &name, &wanted))
+            let (planned, name) = (planned.clone(), name.clone());
+            std::thread::spawn(move || apply_at(&address, &name, &planned))
         };
         // The delay varies the moment of the crash. It does not synchronize anything.
         std::thread::sleep(Duration::from_millis(delay_ms));
@@ -70,7 +77,7 @@ fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() 
         made += u32::from(is_made);
         for via in 0..4 {
             let waited = run(cluster.kvctl_via(via, &["ops", "wait", &name, "--timeout", "60s"]));
-            exits(&waited, if is_made { 0 } else { 3 });
+            assert_exit_code(&waited, if is_made { 0 } else { 3 });
         }
     }
     eprintln!("{made} of 6 changes were applied");
@@ -81,8 +88,8 @@ fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() 
 fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let patience = Duration::from_secs(10);
-        let Ok(client) = Client::connect(&[address.to_owned()], patience).await else {
+        let connect_timeout = Duration::from_secs(10);
+        let Ok(client) = Client::connect(&[address.to_owned()], connect_timeout).await else {
             return false;
         };
         let ask = proto::v1::ApplyPlanRequest {
@@ -97,27 +104,27 @@ fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
 
 /// Both sides of a partition make conflicting and non-conflicting changes.
 #[test(needs(NETWORK))]
-fn changes_that_contradict_each_other_across_a_cut_end_as_one() {
-    net::within(|net| {
-        let mut cluster = net.cluster_with(4, prepare);
+fn conflicting_changes_across_a_partition_converge() {
+    net::with_private_network(|net| {
+        let mut cluster = net.cluster_with(4, configure_fast_repair);
         put_all(&cluster, &cluster.client(0), "default", 30, "v");
-        let new = cluster.more();
+        let new = cluster.start_spare_node();
         let (here, there) = (cluster.client(0), cluster.client(3));
         net.split(&[0, 1, 2], &[3]);
         cluster.wait_until_up(3, &["n4"]);
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         let joins = add(&cluster.nodes[new], "", 0);
         let ours = plan(&cluster, &here, vec![reweight("n1", 5), joins]);
-        let theirs = vec![reweight("n1", 3), tune("default", 3, 3, 1)];
+        let theirs = vec![reweight("n1", 3), set_quorum("default", 3, 3, 1)];
         let theirs = plan(&cluster, &there, theirs);
         let ours = try_apply(&cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply(&cluster, &there, &theirs, &[]).unwrap_err();
-        assert_eq!(code(&refused), ErrorCode::PlanRefused, "{refused}");
+        assert_eq!(error_code(&refused), ErrorCode::PlanRefused, "{refused}");
         let theirs = try_apply(&cluster, &there, &theirs, &["minority"]).unwrap();
         net.heal();
-        for (op, told) in [(&ours, &there), (&theirs, &here)] {
+        for (op, other_side) in [(&ours, &there), (&theirs, &here)] {
             eventually("the other side to learn of the operation", || {
-                tests::topology::op(&cluster, told, &op.id)
+                tests::topology::op_status(&cluster, other_side, &op.id)
             });
         }
         for op in [&ours, &theirs] {
@@ -130,6 +137,6 @@ fn changes_that_contradict_each_other_across_a_cut_end_as_one() {
         });
         eprintln!("n1 has weight {}", weight(&one, "n1"));
         wait_until_all_up(&cluster);
-        all_there(&cluster, "default", 30, "v", 3);
+        assert_all_present(&cluster, "default", 30, "v", 3);
     });
 }

@@ -3,26 +3,31 @@
 use proto::client::Client;
 use proto::v1::LayoutView;
 use tests::eventually;
-use tests::process::{Cluster, ok, run};
-use tests::scenario::{Ended, prepare};
+use tests::process::{Cluster, run, run_ok};
+use tests::scenario::{ScenarioReport, configure_fast_repair};
 use tests::topology::{
-    add, all_answered, change, exits, get, has_member, json, key, plan, put, remove, replace, slow,
-    throttle, try_apply, try_plan, wait_until_done, wait_until_percent, wait_until_settled,
+    add, apply_changes, assert_exit_code, assert_no_failed_requests, get, has_member, json, key,
+    plan, put, remove, replace, start_throttled_scenario, throttle, try_apply, try_plan,
+    wait_until_done, wait_until_percent, wait_until_settled,
 };
 
 #[test(long)]
-fn a_joiner_that_dies_for_good_is_removed() {
-    let mut scenario = slow(3, (3, 2, 2));
-    let new = scenario.cluster.more();
+fn permanently_failed_joining_node_can_be_removed() {
+    let mut scenario = start_throttled_scenario(3, (3, 2, 2));
+    let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let added = change(&scenario.cluster, &client, vec![change_it]);
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
     wait_until_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[new].kill();
-    let mut dead = scenario.cluster.forget("n4");
+    let mut dead = scenario.cluster.take_node("n4");
     scenario.cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let plan = plan(&scenario.cluster, &client, vec![remove("n4", true)]);
-    assert_eq!(plan.forces, [""; 0], "other nodes have all of its acknowledged writes: {:?}", plan.warnings);
+    assert_eq!(
+        plan.forces, [""; 0],
+        "other nodes have all of its acknowledged writes: {:?}",
+        plan.warnings
+    );
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
     throttle(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
@@ -30,24 +35,28 @@ fn a_joiner_that_dies_for_good_is_removed() {
     }
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
     dead.try_start(); // the node may exit during startup
-    assert_eq!(dead.wait_for_end().code(), Some(0), "{}", dead.log());
-    scenario.pass(50);
-    all_answered(&scenario.end());
+    assert_eq!(dead.wait_for_exit().code(), Some(0), "{}", dead.log());
+    scenario.run_operations(50);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]
-fn an_old_owner_that_dies_for_good_is_removed() {
-    let mut scenario = slow(3, (3, 2, 2));
-    let new = scenario.cluster.more();
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
-    let added = change(&scenario.cluster, &scenario.cluster.client(1), vec![change_it]);
+fn permanently_failed_source_replica_can_be_removed() {
+    let mut scenario = start_throttled_scenario(3, (3, 2, 2));
+    let new = scenario.cluster.start_spare_node();
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let added = apply_changes(&scenario.cluster, &scenario.cluster.client(1), vec![node_change]);
     let client = scenario.cluster.client(1);
     wait_until_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[0].kill();
-    drop(scenario.cluster.forget("n1"));
+    drop(scenario.cluster.take_node("n1"));
     scenario.cluster.wait_until_up(0, &["n2", "n3", "n4"]);
     let plan = plan(&scenario.cluster, &client, vec![remove("n1", true)]);
-    assert_eq!(plan.forces, [""; 0], "other nodes have all of its acknowledged writes: {:?}", plan.warnings);
+    assert_eq!(
+        plan.forces, [""; 0],
+        "other nodes have all of its acknowledged writes: {:?}",
+        plan.warnings
+    );
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
     throttle(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
@@ -55,19 +64,19 @@ fn an_old_owner_that_dies_for_good_is_removed() {
     }
     let three = |layout: &LayoutView| layout.members.len() == 3 && !has_member(layout, "n1");
     wait_until_settled(&scenario.cluster, "n4 instead of n1", three);
-    scenario.pass(50);
-    all_answered(&scenario.end());
+    scenario.run_operations(50);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// A node fails permanently while it is leaving, and is removed a second time as a dead node.
 #[test(long)]
-fn a_leaver_that_dies_for_good_is_removed() {
-    let mut scenario = slow(4, (3, 2, 2));
+fn permanently_failed_leaving_node_can_be_removed() {
+    let mut scenario = start_throttled_scenario(4, (3, 2, 2));
     let client = scenario.cluster.client(0);
-    let leaving = change(&scenario.cluster, &client, vec![remove("n4", false)]);
+    let leaving = apply_changes(&scenario.cluster, &client, vec![remove("n4", false)]);
     wait_until_percent(&scenario.cluster, &client, &leaving.id, 25);
     scenario.cluster.nodes[3].kill();
-    drop(scenario.cluster.forget("n4"));
+    drop(scenario.cluster.take_node("n4"));
     eventually("n4 to be down", || {
         let plan = try_plan(&scenario.cluster, &client, vec![remove("n4", true)]).ok()?;
         try_apply(&scenario.cluster, &client, &plan, &[]).ok()
@@ -75,20 +84,20 @@ fn a_leaver_that_dies_for_good_is_removed() {
     throttle(&scenario.cluster, &client, 0);
     wait_until_done(&scenario.cluster, &client, &leaving.id);
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
-    scenario.pass(50);
-    all_answered(&scenario.end());
+    scenario.run_operations(50);
+    assert_no_failed_requests(&scenario.finish());
 }
 
 /// There are no requests while the node leaves, so nothing delays its exit.
 #[test(long)]
-fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
-    let mut cluster = Cluster::start_with(5, prepare);
+fn node_leaving_an_idle_cluster_notifies_peers_before_it_exits() {
+    let mut cluster = Cluster::start_with(5, configure_fast_repair);
     for name in ["n5", "n4"] {
         let leave = ["nodes", "remove", name, "--yes", "--timeout", "60s", "-o", "json"];
-        exits(&run(cluster.kvctl_via(0, &leave)), 0);
+        assert_exit_code(&run(cluster.kvctl_via(0, &leave)), 0);
         let left = ["nodes", "wait", name, "--for", "left", "--timeout", "60s"];
-        exits(&run(cluster.kvctl_via(0, &left)), 0);
-        assert_eq!(cluster.forget(name).wait_for_end().code(), Some(0));
+        assert_exit_code(&run(cluster.kvctl_via(0, &left)), 0);
+        assert_eq!(cluster.take_node(name).wait_for_exit().code(), Some(0));
     }
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
 }
@@ -96,7 +105,7 @@ fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
 /// With `--w 1`, a write may exist on a single node. Transfers must still include it, and a plan
 /// that removes that node must warn about losing it.
 #[test(long)]
-fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() {
+fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     const KEYS: usize = 200;
     // Anti-entropy is off, so only transfers can copy data.
     let mut cluster = Cluster::blank_with(3, |node| {
@@ -104,19 +113,19 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
     });
     let members = cluster.nodes[..2].iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
-    ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).args_of(&members));
+    run_ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).with_args(&members));
     let two_of_two = ["--n", "2", "--r", "2", "--w", "2"];
     let create = ["keyspaces", "create", "both", "--mode", "strict"];
-    ok(cluster.kvctl_via(0, &[&create[..], &two_of_two].concat()));
+    run_ok(cluster.kvctl_via(0, &[&create[..], &two_of_two].concat()));
     cluster.nodes[0].kill();
     let client = cluster.client(1);
     for i in 0..KEYS {
         put(&cluster, &client, "both", (&key(i), b"v".to_vec()), Some(1)).unwrap();
     }
-    ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
+    run_ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
     eventually("all hints to be dropped", || {
         let list = ["hints", "list", "--node", "n2", "-o", "json"];
-        let hints = json(&ok(cluster.kvctl_via(1, &list)));
+        let hints = json(&run_ok(cluster.kvctl_via(1, &list)));
         hints["data"].as_array()?.iter().all(|hint| hint["keys"] == "0").then_some(())
     });
     cluster.nodes[0].start();
@@ -130,19 +139,22 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
     assert_eq!(lossy.forces, ["data-loss"], "{:?}", lossy.warnings);
     let of_both = lossy.losses.iter().find(|loss| loss.keyspace == "both").unwrap();
     assert_eq!((of_both.partitions, of_both.thin), (0, 256), "{:?}", lossy.warnings);
-    let said = lossy.warnings.join("; ");
-    assert!(said.contains("n1") && said.contains("writes stored only on n2 will be lost"), "{said}");
+    let warnings = lossy.warnings.join("; ");
+    assert!(
+        warnings.contains("n1") && warnings.contains("writes stored only on n2 will be lost"),
+        "{warnings}"
+    );
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
 
-    let added = change(&cluster, &client, vec![add(&cluster.nodes[2], "", 0)]);
+    let added = apply_changes(&cluster, &client, vec![add(&cluster.nodes[2], "", 0)]);
     wait_until_done(&cluster, &client, &added.id);
-    all_found(&cluster, KEYS);
+    assert_all_found(&cluster, KEYS);
 
     // After anti-entropy has run, removing n2 loses nothing.
-    ok(cluster.kvctl(&["repair", "start"]));
+    run_ok(cluster.kvctl(&["repair", "start"]));
     eventually("n1 to be reported as in sync", || {
-        let hints = json(&ok(cluster.kvctl(&["hints", "list", "-o", "json"])));
+        let hints = json(&run_ok(cluster.kvctl(&["hints", "list", "-o", "json"])));
         hints["data"].as_array()?.is_empty().then_some(())
     });
     cluster.nodes[1].kill();
@@ -152,7 +164,7 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
 }
 
 /// Asserts that every key in the keyspace `both` can be read, rotating through the nodes.
-fn all_found(cluster: &Cluster, count: usize) {
+fn assert_all_found(cluster: &Cluster, count: usize) {
     let clients: Vec<Client> = (0..cluster.nodes.len()).map(|via| cluster.client(via)).collect();
     let is_missed = |i: &usize| {
         let found = get(cluster, &clients[i % clients.len()], "both", &key(*i), Some(2)).unwrap();
@@ -163,37 +175,37 @@ fn all_found(cluster: &Cluster, count: usize) {
 }
 
 /// Kills a source replica during rebalancing and restarts it later.
-fn an_owner_is_killed_and_comes_back(nodes: usize, quorum: (u32, u32, u32)) -> Ended {
-    let mut scenario = slow(nodes, quorum);
-    let new = scenario.cluster.more();
-    let change_it = add(&scenario.cluster.nodes[new], "", 0);
+fn restart_replica_during_join(nodes: usize, quorum: (u32, u32, u32)) -> ScenarioReport {
+    let mut scenario = start_throttled_scenario(nodes, quorum);
+    let new = scenario.cluster.start_spare_node();
+    let node_change = add(&scenario.cluster.nodes[new], "", 0);
     let client = scenario.cluster.client(1);
-    let added = change(&scenario.cluster, &client, vec![change_it]);
+    let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
     wait_until_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[0].kill();
-    scenario.pass(100);
+    scenario.run_operations(100);
     throttle(&scenario.cluster, &client, 0);
-    scenario.pass(100);
+    scenario.run_operations(100);
     scenario.cluster.nodes[0].start();
     wait_until_done(&scenario.cluster, &client, &added.id);
-    scenario.pass(50);
-    scenario.end()
+    scenario.run_operations(50);
+    scenario.finish()
 }
 
 #[test(long)]
-fn five_three_three_while_an_owner_is_killed() {
-    all_answered(&an_owner_is_killed_and_comes_back(5, (5, 3, 3)));
+fn join_survives_a_replica_crash_with_n5_r3_w3() {
+    assert_no_failed_requests(&restart_replica_during_join(5, (5, 3, 3)));
 }
 
 #[test(long)]
-fn two_two_one_while_an_owner_is_killed() {
+fn join_survives_a_replica_crash_with_n2_r2_w1() {
     // With R = N, gets of the dead node's keys fail while it is down. Successful responses must
     // still be correct.
-    an_owner_is_killed_and_comes_back(3, (2, 2, 1));
+    restart_replica_during_join(3, (2, 2, 1));
 }
 
 /// With W = N, a dead replica delays the change but has no other effect on it.
 #[test(long)]
-fn three_one_three_while_an_owner_is_killed() {
-    an_owner_is_killed_and_comes_back(3, (3, 1, 3));
+fn join_survives_a_replica_crash_with_n3_r1_w3() {
+    restart_replica_during_join(3, (3, 1, 3));
 }

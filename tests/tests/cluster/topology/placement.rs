@@ -1,25 +1,25 @@
 //! Replica placement: partition splits, zones and address changes.
 
 use std::collections::BTreeMap;
-use tests::process::{Cluster, free_address, ok, run};
-use tests::scenario::prepare;
+use tests::process::{Cluster, free_address, run, run_ok};
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, all_there, change, exits, fewest_zones, key, layout, plan, put, put_all, remove, rezone,
-    rows, slow, throttle, try_apply, wait_until_all_up, wait_until_done, wait_until_percent,
-    wait_until_settled,
+    add, apply_changes, assert_all_present, assert_exit_code, fewest_zones, key, layout,
+    partition_replicas, plan, put, put_all, remove, rezone, start_throttled_scenario, throttle,
+    try_apply, wait_until_all_up, wait_until_done, wait_until_percent, wait_until_settled,
 };
 
 /// With N = 1, five nodes are enough to trigger a partition split.
 #[test(long)]
-fn the_ring_is_cut_finer_under_load() {
-    let mut scenario = slow(4, (1, 1, 1));
+fn partitions_are_split_under_load() {
+    let mut scenario = start_throttled_scenario(4, (1, 1, 1));
     let client = scenario.cluster.client(0);
     assert_eq!(layout(&scenario.cluster, &client).unwrap().partition_bits, 8);
-    let new = scenario.cluster.more();
+    let new = scenario.cluster.start_spare_node();
     let joins = add(&scenario.cluster.nodes[new], "", 0);
-    let wanted = plan(&scenario.cluster, &client, vec![joins]);
-    assert_eq!((wanted.partition_bits_before, wanted.partition_bits_after), (8, 9));
-    let added = try_apply(&scenario.cluster, &client, &wanted, &[]).unwrap();
+    let planned = plan(&scenario.cluster, &client, vec![joins]);
+    assert_eq!((planned.partition_bits_before, planned.partition_bits_after), (8, 9));
+    let added = try_apply(&scenario.cluster, &client, &planned, &[]).unwrap();
     // A node that is down during the split returns to a ring with more partitions than its own.
     wait_until_percent(&scenario.cluster, &client, &added.id, 25);
     assert!(scenario.cluster.nodes[1].stop().success());
@@ -30,19 +30,22 @@ fn the_ring_is_cut_finer_under_load() {
         layout.partition_bits == 9 && layout.members.len() == 5
     });
     let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
-    rows(&finer, 1).into_iter().flatten().for_each(|name| *copies.entry(name).or_default() += 1);
+    partition_replicas(&finer, 1)
+        .into_iter()
+        .flatten()
+        .for_each(|name| *copies.entry(name).or_default() += 1);
     assert!(copies.values().all(|count| count.abs_diff(512 / 5) <= 3), "{copies:?}");
-    scenario.pass(50);
-    scenario.end();
+    scenario.run_operations(50);
+    scenario.finish();
 }
 
 #[test]
-fn copies_follow_the_zones() {
-    let cluster = Cluster::blank_with(6, prepare);
+fn replica_placement_follows_zone_changes() {
+    let cluster = Cluster::blank_with(6, configure_fast_repair);
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
     let init = ["cluster", "init", "--name", "test", "--yes", "--zone", "a,b,c,a,b,c"];
-    ok(cluster.kvctl(&init).args_of(&members));
+    run_ok(cluster.kvctl(&init).with_args(&members));
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 40, "v");
     let first = layout(&cluster, &client).unwrap();
@@ -50,38 +53,38 @@ fn copies_follow_the_zones() {
 
     // n6 moves from zone c to zone a. n3 is then the only node in c, and gets a copy of every
     // partition.
-    let wanted = plan(&cluster, &client, vec![rezone("n6", "a")]);
-    assert!(wanted.zones_distinct && wanted.copies_moved > 0, "{wanted:#?}");
-    let moved = try_apply(&cluster, &client, &wanted, &[]).unwrap();
+    let planned = plan(&cluster, &client, vec![rezone("n6", "a")]);
+    assert!(planned.zones_distinct && planned.copies_moved > 0, "{planned:#?}");
+    let moved = try_apply(&cluster, &client, &planned, &[]).unwrap();
     wait_until_done(&cluster, &client, &moved.id);
     let rezoned = wait_until_settled(&cluster, "n6 in zone a", |layout| {
         layout.members.iter().any(|it| it.name == "n6" && it.zone == "a")
     });
     assert_eq!(fewest_zones(&rezoned, 3), 3);
-    assert!(rows(&rezoned, 3).iter().all(|row| row.contains(&"n3")));
-    all_there(&cluster, "default", 40, "v", 3);
+    assert!(partition_replicas(&rezoned, 3).iter().all(|row| row.contains(&"n3")));
+    assert_all_present(&cluster, "default", 40, "v", 3);
     for i in 0..40 {
-        let copy = cluster.copy(1, "n3", key(i).as_bytes());
+        let copy = cluster.read_copy(1, "n3", key(i).as_bytes());
         assert!(!copy.clock.is_empty(), "n3 is missing {}", key(i));
     }
 
     // Whether zone c's last node is removed or moved, the plan warns that replicas will span fewer
     // zones than configured.
     for one_zone_less in [remove("n3", false), rezone("n3", "b")] {
-        let wanted = plan(&cluster, &client, vec![one_zone_less]);
-        assert!(wanted.warnings.iter().any(|it| it.contains("zones")), "{:?}", wanted.warnings);
+        let planned = plan(&cluster, &client, vec![one_zone_less]);
+        assert!(planned.warnings.iter().any(|it| it.contains("zones")), "{:?}", planned.warnings);
     }
-    change(&cluster, &client, vec![rezone("n3", "b")]);
+    apply_changes(&cluster, &client, vec![rezone("n3", "b")]);
     let two = wait_until_settled(&cluster, "no zone c", |layout| {
         layout.members.iter().all(|it| it.zone != "c")
     });
     assert_eq!(fewest_zones(&two, 3), 2);
-    all_there(&cluster, "default", 40, "v", 3);
+    assert_all_present(&cluster, "default", 40, "v", 3);
 }
 
 #[test]
-fn a_node_goes_on_at_another_address() {
-    let mut cluster = Cluster::start_with(3, prepare);
+fn node_address_can_be_changed() {
+    let mut cluster = Cluster::start_with(3, configure_fast_repair);
     put_all(&cluster, &cluster.client(0), "default", 40, "v");
     assert!(cluster.nodes[2].stop().success());
     cluster.wait_until_up(0, &["n1", "n2"]);
@@ -91,7 +94,7 @@ fn a_node_goes_on_at_another_address() {
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 40, "w");
     let set = ["nodes", "set", "n3", "--address", &address, "--yes", "--timeout", "60s"];
-    exits(&run(cluster.kvctl_via(0, &set)), 0);
+    assert_exit_code(&run(cluster.kvctl_via(0, &set)), 0);
     let settled = wait_until_settled(&cluster, "n3 at its new address", |layout| {
         layout.members.iter().any(|it| it.name == "n3" && it.address == address)
     });
@@ -108,5 +111,5 @@ fn a_node_goes_on_at_another_address() {
         wait_until_all_up(&cluster);
     }
     put(&cluster, &cluster.client(1), "default", ("all", b"w".to_vec()), Some(3)).unwrap();
-    ok(cluster.kvctl(&["check", "--wait", "--timeout", "60s"]));
+    run_ok(cluster.kvctl(&["check", "--wait", "--timeout", "60s"]));
 }

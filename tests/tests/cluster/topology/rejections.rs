@@ -5,17 +5,17 @@ use proto::error::detail;
 use proto::v1::{ErrorCode, OpState};
 use serde_json::Value;
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
-use tests::scenario::prepare;
+use tests::process::{Cluster, run, run_ok, text};
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, all_there, cancel, change, code, drop_keyspace, exits, get, has_member, json, key, layout,
-    plan, put_all, records, remove, reweight, spread, try_apply, try_apply_as, try_plan, tune,
-    wait_until_done, wait_until_settled, weight,
+    add, apply_changes, assert_all_present, assert_exit_code, cancel, drop_keyspace, error_code,
+    get, has_member, json, key, layout, plan, put_all, record_counts, remove, reweight, set_quorum,
+    spread, try_apply, try_apply_as, try_plan, wait_until_done, wait_until_settled, weight,
 };
 
 #[test(long)]
-fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
-    let mut cluster = Cluster::start_with(4, prepare);
+fn active_layout_limit_rejects_changes_but_allows_removals() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 30, "v");
     cluster.nodes[3].kill();
@@ -23,24 +23,24 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     let mut ops = Vec::new();
     let refused = loop {
         assert!(ops.len() < 20, "the number of active layouts is not limited");
-        let wanted = vec![reweight("n1", ops.len() as u32 % 2 + 2)];
-        let wanted = plan(&cluster, &client, wanted);
-        match try_apply(&cluster, &client, &wanted, &[]) {
+        let planned = vec![reweight("n1", ops.len() as u32 % 2 + 2)];
+        let planned = plan(&cluster, &client, planned);
+        match try_apply(&cluster, &client, &planned, &[]) {
             Ok(op) => ops.push(op),
             Err(refused) => break refused,
         }
     };
     assert_eq!(ops.len(), 15, "the limit is 16 layouts, including the original");
-    assert_eq!(code(&refused), ErrorCode::PlanRefused, "{refused}");
-    let told = detail(&refused).unwrap();
-    let told = format!("{}; {}; {}", told.what, told.why, told.advice);
-    assert!(told.contains("kvctl ops list"), "{told}");
+    assert_eq!(error_code(&refused), ErrorCode::PlanRefused, "{refused}");
+    let reported = detail(&refused).unwrap();
+    let reported = format!("{}; {}; {}", reported.what, reported.why, reported.advice);
+    assert!(reported.contains("kvctl ops list"), "{reported}");
     let set = ["nodes", "set", "n1", "--weight", "9", "--yes", "--timeout", "30s"];
     let set = run(cluster.kvctl_via(0, &set));
-    exits(&set, 8);
+    assert_exit_code(&set, 8);
     assert!(text(&set.stderr).contains("kvctl ops list"), "{}", text(&set.stderr));
     // The operation list shows which node the operations are waiting for.
-    let listed = json(&ok(cluster.kvctl_via(0, &["ops", "list", "-o", "json"])));
+    let listed = json(&run_ok(cluster.kvctl_via(0, &["ops", "list", "-o", "json"])));
     let open = listed["data"].as_array().unwrap().iter().filter(|op| op["ended_at"].is_null());
     let waits_for_n4 = |op: &Value| {
         let unheard = op["unheard"].as_array().unwrap();
@@ -51,43 +51,43 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     // A removal is still accepted, so that the operator can resolve the situation.
     let removal = plan(&cluster, &client, vec![remove("n3", false)]);
     let removal = try_apply(&cluster, &client, &removal, &[]).unwrap();
-    all_there_through(&cluster, &client, 30);
+    assert_all_present_via(&cluster, &client, 30);
     eventually("n3 to transfer all of its data", || {
-        (*records(&cluster, &client)?.get("n3")? == 0).then_some(())
+        (*record_counts(&cluster, &client)?.get("n3")? == 0).then_some(())
     });
     cluster.nodes[3].start();
     ops.push(removal);
     for op in &ops {
         wait_until_done(&cluster, &client, &op.id);
     }
-    let mut left = cluster.forget("n3");
-    assert_eq!(left.wait_for_end().code(), Some(0), "{}", left.log());
+    let mut left = cluster.take_node("n3");
+    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     wait_until_settled(&cluster, "three nodes", |layout| !has_member(layout, "n3"));
-    all_there(&cluster, "default", 30, "v", 3);
+    assert_all_present(&cluster, "default", 30, "v", 3);
 }
 
 /// The member that blocks the active layouts stays down, and removing it lets them complete.
 #[test(long)]
-fn at_the_bound_of_open_layouts_the_dead_node_they_wait_for_is_removed() {
-    let mut cluster = Cluster::start_with(4, prepare);
+fn blocking_dead_node_can_be_removed_at_the_active_layout_limit() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 30, "v");
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let mut ops = Vec::new();
     for step in 0..15 {
-        ops.push(change(&cluster, &client, vec![reweight("n2", step % 2 + 2)]));
+        ops.push(apply_changes(&cluster, &client, vec![reweight("n2", step % 2 + 2)]));
     }
-    ops.push(change(&cluster, &client, vec![remove("n4", true)]));
-    drop(cluster.forget("n4"));
+    ops.push(apply_changes(&cluster, &client, vec![remove("n4", true)]));
+    drop(cluster.take_node("n4"));
     for op in &ops {
         wait_until_done(&cluster, &client, &op.id);
     }
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
-    all_there(&cluster, "default", 30, "v", 3);
+    assert_all_present(&cluster, "default", 30, "v", 3);
 }
 
-fn all_there_through(cluster: &Cluster, client: &Client, count: usize) {
+fn assert_all_present_via(cluster: &Cluster, client: &Client, count: usize) {
     for i in 0..count {
         let found = get(cluster, client, "default", &key(i), None).unwrap();
         assert_eq!(found, [format!("v-{i}").into_bytes()], "{}", key(i));
@@ -95,13 +95,21 @@ fn all_there_through(cluster: &Cluster, client: &Client, count: usize) {
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_what_is_said_twice_is_done_once() {
-    let cluster = Cluster::start_with(3, prepare);
+fn invalid_plans_are_rejected_and_repeated_applies_are_idempotent() {
+    let cluster = Cluster::start_with(3, configure_fast_repair);
     let client = cluster.client(0);
-    let refused = |changes| code(&try_plan(&cluster, &client, changes).unwrap_err());
+    let refused = |changes| error_code(&try_plan(&cluster, &client, changes).unwrap_err());
     assert_eq!(refused(vec![remove("n3", false)]), ErrorCode::PlanRefused, "fewer nodes than N");
-    assert_eq!(refused(vec![tune("default", 4, 2, 2)]), ErrorCode::PlanRefused, "N exceeds the node count");
-    assert_eq!(refused(vec![tune("default", 3, 4, 2)]), ErrorCode::ArgumentInvalid, "R exceeds N");
+    assert_eq!(
+        refused(vec![set_quorum("default", 4, 2, 2)]),
+        ErrorCode::PlanRefused,
+        "N exceeds the node count"
+    );
+    assert_eq!(
+        refused(vec![set_quorum("default", 3, 4, 2)]),
+        ErrorCode::ArgumentInvalid,
+        "R exceeds N"
+    );
     assert_eq!(refused(vec![remove("n9", false)]), ErrorCode::NodeUnknown);
     assert_eq!(refused(vec![reweight("n9", 2)]), ErrorCode::NodeUnknown);
     assert_eq!(refused(vec![drop_keyspace("none")]), ErrorCode::KeyspaceUnknown);
@@ -139,50 +147,63 @@ fn what_cannot_be_is_refused_and_what_is_said_twice_is_done_once() {
         )
     });
     std::fs::write(&topology, nodes.collect::<String>()).unwrap();
-    ok(cluster.kvctl(&["plan", "create", "-f", topology.to_str().unwrap(), "--out", file]));
+    run_ok(cluster.kvctl(&["plan", "create", "-f", topology.to_str().unwrap(), "--out", file]));
     let shown = plan(&cluster, &client, vec![reweight("n1", 3)]);
-    let done = change(&cluster, &client, vec![reweight("n2", 2)]);
+    let done = apply_changes(&cluster, &client, vec![reweight("n2", 2)]);
     let stale = try_apply(&cluster, &client, &shown, &[]).unwrap_err();
-    assert_eq!(code(&stale), ErrorCode::PlanStale, "{stale}");
+    assert_eq!(error_code(&stale), ErrorCode::PlanStale, "{stale}");
     let apply = run(cluster.kvctl(&["plan", "apply", file, "--yes"]));
-    exits(&apply, 4);
-    let said = text(&apply.stderr);
-    assert!(said.contains("PLAN_STALE") && said.contains("n2"), "the error must name the difference: {said}");
+    assert_exit_code(&apply, 4);
+    let stderr = text(&apply.stderr);
+    assert!(
+        stderr.contains("PLAN_STALE") && stderr.contains("n2"),
+        "the error must name the difference: {stderr}"
+    );
     wait_until_done(&cluster, &client, &done.id);
-    let same = wait_until_settled(&cluster, "only n2 reweighted", |layout| weight(layout, "n2") == 2);
+    let same =
+        wait_until_settled(&cluster, "only n2 reweighted", |layout| weight(layout, "n2") == 2);
     assert_eq!(weight(&same, "n1"), 1);
 
     // Repeating a request through any node, during or after the operation, does not create a second
     // one.
-    let wanted = plan(&cluster, &client, vec![reweight("n1", 3)]);
-    let first = try_apply_as("once", &cluster, &client, &wanted, &[]).unwrap();
-    let again = try_apply_as("once", &cluster, &cluster.client(2), &wanted, &[]).unwrap();
+    let planned = plan(&cluster, &client, vec![reweight("n1", 3)]);
+    let first = try_apply_as("once", &cluster, &client, &planned, &[]).unwrap();
+    let again = try_apply_as("once", &cluster, &cluster.client(2), &planned, &[]).unwrap();
     assert_eq!(first.id, again.id);
     wait_until_done(&cluster, &client, "once");
     let two = cluster.client(1);
     eventually("n2 to report the operation as done", || {
-        let later = try_apply_as("once", &cluster, &two, &wanted, &[]).unwrap();
+        let later = try_apply_as("once", &cluster, &two, &planned, &[]).unwrap();
         assert_eq!(later.id, first.id);
         (later.state() == OpState::Done).then_some(())
     });
-    let once = wait_until_settled(&cluster, "n1 reweighted too", |layout| weight(layout, "n1") == 3);
+    let once =
+        wait_until_settled(&cluster, "n1 reweighted too", |layout| weight(layout, "n1") == 3);
     assert_eq!(
         once.layout.as_ref().unwrap().depth,
         same.layout.as_ref().unwrap().depth + 1,
         "exactly one layout must be added"
     );
     let over = try_plan(&cluster, &client, vec![cancel(&done)]).unwrap_err();
-    assert_eq!(code(&over), ErrorCode::PlanRefused, "a finished operation cannot be cancelled: {over}");
+    assert_eq!(
+        error_code(&over),
+        ErrorCode::PlanRefused,
+        "a finished operation cannot be cancelled: {over}"
+    );
 }
 
 /// Impossible or ambiguous changes are reported before any data is transferred.
 #[test]
-fn what_cannot_be_is_refused_and_what_is_known_is_shown_before_anything_moves() {
-    let mut cluster = Cluster::start_with(3, prepare);
+fn plans_are_validated_before_any_data_is_transferred() {
+    let mut cluster = Cluster::start_with(3, configure_fast_repair);
     let client = cluster.client(0);
     let nowhere = try_plan(&cluster, &client, vec![spread(3)]).unwrap_err();
-    assert_eq!(code(&nowhere), ErrorCode::PlanRefused, "all nodes are in one zone: {nowhere}");
-    let new = cluster.more();
+    assert_eq!(
+        error_code(&nowhere),
+        ErrorCode::PlanRefused,
+        "all nodes are in one zone: {nowhere}"
+    );
+    let new = cluster.start_spare_node();
     let added = plan(&cluster, &client, vec![add(&cluster.nodes[new], "", 0)]);
     let shown = added.nodes.iter().find(|it| it.node == cluster.nodes[new].name).unwrap();
     assert!(shown.disk_ratio_after > 0.0, "the plan must query the new node's disk: {shown:?}");
@@ -192,25 +213,32 @@ fn what_cannot_be_is_refused_and_what_is_known_is_shown_before_anything_moves() 
     wait_until_done(&cluster, &client, &mine.id);
     let other = plan(&cluster, &client, vec![reweight("n2", 2)]);
     let taken = try_apply_as("mine", &cluster, &client, &other, &[]).unwrap_err();
-    assert_eq!(code(&taken), ErrorCode::PlanRefused, "the operation ID is already in use: {taken}");
+    assert_eq!(
+        error_code(&taken),
+        ErrorCode::PlanRefused,
+        "the operation ID is already in use: {taken}"
+    );
     let again = try_apply_as("mine", &cluster, &client, &heavier, &[]).unwrap();
     assert_eq!(again.id, mine.id);
 
-    ok(cluster.kvctl(&["keyspaces", "create", "logs"]));
-    let ops = text(&ok(cluster.kvctl(&["ops", "list"])));
-    assert!(ops.contains("keyspace logs"), "creating a keyspace must be listed as an operation: {ops}");
+    run_ok(cluster.kvctl(&["keyspaces", "create", "logs"]));
+    let ops = text(&run_ok(cluster.kvctl(&["ops", "list"])));
+    assert!(
+        ops.contains("keyspace logs"),
+        "creating a keyspace must be listed as an operation: {ops}"
+    );
 }
 
 /// A command is repeated through the same node while the first request is still in flight.
 #[test]
-fn an_operation_asked_for_twice_at_once_is_one() {
-    let cluster = Cluster::start_with(3, prepare);
+fn concurrent_duplicate_applies_create_one_operation() {
+    let cluster = Cluster::start_with(3, configure_fast_repair);
     let client = cluster.client(0);
     for round in 2..6 {
-        let wanted = plan(&cluster, &client, vec![reweight("n1", round)]);
+        let planned = plan(&cluster, &client, vec![reweight("n1", round)]);
         let ask = || proto::v1::ApplyPlanRequest {
-            changes: wanted.changes.clone(),
-            digest: wanted.digest.clone(),
+            changes: planned.changes.clone(),
+            digest: planned.digest.clone(),
             op_id: format!("twice-{round}"),
             ..Default::default()
         };

@@ -2,21 +2,21 @@
 
 use proto::v1::{DeleteRequest, ErrorCode, OpsAction};
 use tests::eventually;
-use tests::process::{Cluster, ok, run, text};
-use tests::scenario::prepare;
+use tests::process::{Cluster, run, run_ok, text};
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, change, code, exits, get, json, key, op, put, put_all, steer, wait_until_all_up,
-    wait_until_done,
+    add, apply_changes, assert_exit_code, control_transfers, error_code, get, json, key, op_status,
+    put, put_all, wait_until_all_up, wait_until_done,
 };
 
 #[test]
-fn a_drained_node_takes_no_requests_and_stays_a_replica() {
-    let mut cluster = Cluster::start_with(5, prepare);
+fn drained_node_rejects_requests_but_remains_a_replica() {
+    let mut cluster = Cluster::start_with(5, configure_fast_repair);
     put_all(&cluster, &cluster.client(0), "default", 40, "v");
     let unasked = run(cluster.kvctl(&["nodes", "drain", "n2"]));
-    exits(&unasked, 9);
-    exits(&run(cluster.kvctl(&["nodes", "drain", "n9", "--yes"])), 3);
-    let drained = ok(cluster.kvctl(&["nodes", "drain", "n2", "--wait", "--yes", "-o", "json"]));
+    assert_exit_code(&unasked, 9);
+    assert_exit_code(&run(cluster.kvctl(&["nodes", "drain", "n9", "--yes"])), 3);
+    let drained = run_ok(cluster.kvctl(&["nodes", "drain", "n2", "--wait", "--yes", "-o", "json"]));
     let drained = json(&drained);
     assert_eq!(
         (&drained["data"]["draining"], &drained["data"]["requests"]),
@@ -24,9 +24,9 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
     );
     let client = cluster.client(1);
     let refused = get(&cluster, &client, "default", &key(0), None).unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Draining, "{refused}");
+    assert_eq!(error_code(&refused), ErrorCode::Draining, "{refused}");
     let refused = put(&cluster, &client, "default", (&key(0), b"v-0".to_vec()), None).unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Draining, "{refused}");
+    assert_eq!(error_code(&refused), ErrorCode::Draining, "{refused}");
     // A command sent to the drained node either fails over or reports that the node is draining.
     let got = run(cluster.kvctl_via(1, &["get", &key(0)]));
     assert!([Some(0), Some(6)].contains(&got.status.code()), "{}", text(&got.stderr));
@@ -38,7 +38,7 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
         }
     }
     // With a second node drained, each key still has at least one undrained replica out of three.
-    ok(cluster.kvctl(&["nodes", "drain", "n3", "--wait", "--yes"]));
+    run_ok(cluster.kvctl(&["nodes", "drain", "n3", "--wait", "--yes"]));
     let one = cluster.client(0);
     for i in 0..40 {
         let value = format!("last-{i}").into_bytes();
@@ -46,29 +46,29 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
         assert!(!get(&cluster, &one, "default", &key(i), Some(3)).unwrap().is_empty());
     }
     eventually("both nodes to be listed as draining", || {
-        let listed = json(&ok(cluster.kvctl(&["nodes", "list", "-o", "json"])));
+        let listed = json(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "json"])));
         let draining = listed["data"].as_array()?.iter().filter(|it| it["draining"] == true);
         (draining.count() == 2).then_some(())
     });
     // With all nodes drained, no request is served and the health status is critical.
-    let says = |level: &str, impact: &str| {
+    let wait_for_health = |level: &str, impact: &str| {
         eventually(&format!("the health status to be {level}: {impact}"), || {
-            let status = json(&ok(cluster.kvctl(&["status", "-o", "json"])));
+            let status = json(&run_ok(cluster.kvctl(&["status", "-o", "json"])));
             let verdict = &status["data"]["verdict"];
-            let is_so = verdict["level"] == level;
-            (is_so && verdict["impact"].as_str()?.starts_with(impact)).then_some(())
+            let has_level = verdict["level"] == level;
+            (has_level && verdict["impact"].as_str()?.starts_with(impact)).then_some(())
         });
     };
-    says("degraded", "reads ok, writes ok");
+    wait_for_health("degraded", "reads ok, writes ok");
     for name in ["n1", "n4", "n5"] {
-        ok(cluster.kvctl(&["nodes", "drain", name, "--yes"]));
+        run_ok(cluster.kvctl(&["nodes", "drain", name, "--yes"]));
     }
-    exits(&run(cluster.kvctl(&["get", &key(0)])), 6);
-    says("critical", "reads FAIL, writes FAIL;");
+    assert_exit_code(&run(cluster.kvctl(&["get", &key(0)])), 6);
+    wait_for_health("critical", "reads FAIL, writes FAIL;");
     for name in ["n1", "n2", "n3", "n4", "n5"] {
-        ok(cluster.kvctl(&["nodes", "undrain", name, "--yes"]));
+        run_ok(cluster.kvctl(&["nodes", "undrain", name, "--yes"]));
     }
-    says("ok", "reads ok, writes ok");
+    wait_for_health("ok", "reads ok, writes ok");
     for via in 1..3 {
         let client = cluster.client(via);
         eventually("the node to accept requests again", || {
@@ -77,24 +77,26 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
     }
     // Restart a node, which is the usual reason for draining.
     assert!(cluster.nodes[4].stop().success());
-    exits(&run(cluster.kvctl_via(0, &["nodes", "drain", "n5", "--yes"])), 6);
+    assert_exit_code(&run(cluster.kvctl_via(0, &["nodes", "drain", "n5", "--yes"])), 6);
     cluster.nodes[4].start();
     let client = cluster.client(4);
-    eventually("the node to accept requests", || get(&cluster, &client, "default", &key(0), None).ok());
+    eventually("the node to accept requests", || {
+        get(&cluster, &client, "default", &key(0), None).ok()
+    });
 }
 
 /// A newly added node has no data, and looks fastest until its latency is measured. It must not
 /// coordinate a delete without a context, because such a delete covers only what its coordinator
 /// stores.
 #[test]
-fn a_delete_without_a_context_covers_what_was_there_while_a_node_comes() {
-    let mut cluster = Cluster::start_with(4, prepare);
-    ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+fn delete_without_a_context_removes_existing_values_during_a_join() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     let (client, keys) = (cluster.client(0), 80);
     put_all(&cluster, &client, "strict", keys, "v");
-    steer(&cluster, &client, OpsAction::Pause);
-    let fifth = cluster.more();
-    let added = change(&cluster, &client, vec![add(&cluster.nodes[fifth], "", 0)]);
+    control_transfers(&cluster, &client, OpsAction::Pause);
+    let fifth = cluster.start_spare_node();
+    let added = apply_changes(&cluster, &client, vec![add(&cluster.nodes[fifth], "", 0)]);
     wait_until_all_up(&cluster);
     for i in 0..keys {
         let client = cluster.client(i % cluster.nodes.len());
@@ -104,7 +106,11 @@ fn a_delete_without_a_context_covers_what_was_there_while_a_node_comes() {
         let left = get(&cluster, &client, "strict", &key(i), None).unwrap();
         assert!(left.is_empty(), "{} was deleted but has {} values", key(i), left.len());
     }
-    assert_eq!(op(&cluster, &client, &added.id).unwrap().copies_done, 0, "no data may have been transferred yet");
-    steer(&cluster, &client, OpsAction::Resume);
+    assert_eq!(
+        op_status(&cluster, &client, &added.id).unwrap().copies_done,
+        0,
+        "no data may have been transferred yet"
+    );
+    control_transfers(&cluster, &client, OpsAction::Resume);
     wait_until_done(&cluster, &client, &added.id);
 }

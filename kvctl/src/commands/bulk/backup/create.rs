@@ -1,13 +1,15 @@
 //! `backup create`: reads the keyspaces a few partitions at a time. For a partition that an earlier
 //! backup contains, only the differences are read.
 
-use super::folder::{Folder, Found};
-use super::manifest::{Kept, Manifest, Part, Policy, Stored, create_file};
-use super::records::{self, Mark, Writer};
+use super::folder::{BackupDirectory, StoredBackup};
+use super::manifest::{
+    DataFile, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, create_file,
+};
+use super::records::{self, Fingerprint, Writer};
 use super::throttle::Throttle;
-use crate::commands::data::scan::{Wanted, Whole};
+use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -45,34 +47,35 @@ pub(super) async fn run(
     is_full: bool,
 ) -> Result<Exit, Failure> {
     let view = connection.view().await?;
-    let keyspaces = wanted(settings, &view)?;
-    let folder = Folder::open(dir)?;
+    let keyspaces = selected_keyspaces(settings, &view)?;
+    let folder = BackupDirectory::open(dir)?;
     let cluster_id = hex(&view.id);
     let before = if is_full { None } else { folder.newest(&cluster_id)? };
-    let mut manifest = Manifest::new(view.name.clone(), cluster_id, folder.now_ms()?);
+    let mut manifest = Manifest::new(view.name.clone(), cluster_id, folder.next_timestamp_ms()?);
     let new = folder.begin()?;
-    let (pages, throttle) = (Whole::new(connection), Throttle::new(&view));
+    let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
     let (mut progress, mut tally) = (Progress::new(settings, "backup", None), Tally::default());
     for keyspace in keyspaces {
-        let policy = Policy::of(&keyspace.keyspace.clone().unwrap_or_default());
-        let copy = Copying {
+        let policy =
+            KeyspaceSettings::from_keyspace(&keyspace.keyspace.clone().unwrap_or_default());
+        let copy = KeyspaceCopier {
             settings: &Settings { keyspace: policy.name.clone(), ..settings.clone() },
             connection,
             pages: &pages,
             throttle: &throttle,
             new: new.path(),
-            before: before.as_ref().and_then(|before| earlier(before, &policy)),
+            before: before.as_ref().and_then(|before| previous_keyspace_backup(before, &policy)),
             is_complete: AtomicBool::new(true),
         };
         let partitions = tokio::select! {
-            partitions = copy.partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
+            partitions = copy.copy_partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
             never = throttle.adapt(connection) => never,
         };
         if partitions.is_err() {
             progress.finish();
         }
         let complete = Some(copy.is_complete.into_inner());
-        manifest.keyspaces.push(Kept { policy, complete, partitions: partitions? });
+        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions: partitions? });
     }
     let seconds = progress.finish().as_secs_f64();
     if let Some(missing) = pages.missing() {
@@ -90,17 +93,20 @@ pub(super) async fn run(
             size(tally.source_bytes)
         ),
     );
-    Ok(match pages.incomplete("backup") {
-        Some(failure) => failure.report(settings.shape()),
+    Ok(match pages.incomplete_error("backup") {
+        Some(failure) => failure.report(settings.error_format()),
         None => Exit::Ok,
     })
 }
 
 /// Returns the keyspaces to back up: the one given with `--keyspace`, or all of them.
-fn wanted(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, Failure> {
+fn selected_keyspaces(
+    settings: &Settings,
+    view: &ClusterView,
+) -> Result<Vec<KeyspaceView>, Failure> {
     let name = |view: &KeyspaceView| view.keyspace.clone().unwrap_or_default().name;
     let mut keyspaces = view.keyspaces.clone();
-    if settings.keyspace_typed {
+    if settings.has_keyspace_flag {
         keyspaces.retain(|keyspace| name(keyspace) == settings.keyspace);
     }
     if keyspaces.is_empty() {
@@ -116,34 +122,39 @@ fn wanted(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, 
 }
 
 /// Returns the directory of an earlier backup and its manifest entry for a keyspace.
-fn earlier<'a>(before: &'a Found, policy: &Policy) -> Option<(&'a Path, &'a Kept)> {
+fn previous_keyspace_backup<'a>(
+    before: &'a StoredBackup,
+    policy: &KeyspaceSettings,
+) -> Option<(&'a Path, &'a KeyspaceBackup)> {
     let mut kept = before.manifest.keyspaces.iter();
     Some((&before.path, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
 /// The state of one keyspace while it is being backed up.
-struct Copying<'a> {
+struct KeyspaceCopier<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
-    pages: &'a Whole<'a>,
+    pages: &'a FullScan<'a>,
     throttle: &'a Throttle,
     new: &'a Path,
-    before: Option<(&'a Path, &'a Kept)>,
+    before: Option<(&'a Path, &'a KeyspaceBackup)>,
     is_complete: AtomicBool,
 }
 
-impl Copying<'_> {
-    async fn partitions(
+impl KeyspaceCopier<'_> {
+    async fn copy_partitions(
         &self,
         count: u32,
         progress: &mut Progress,
         tally: &mut Tally,
-    ) -> Result<Vec<Part>, Failure> {
+    ) -> Result<Vec<PartitionBackup>, Failure> {
         let (mut waiting, mut copying) = (0..count, FuturesUnordered::new());
         let mut parts = Vec::new();
         loop {
-            let room = self.throttle.parallel().saturating_sub(copying.len());
-            copying.extend(waiting.by_ref().take(room).map(|number| self.partition(number)));
+            let free_slots = self.throttle.parallel().saturating_sub(copying.len());
+            copying.extend(
+                waiting.by_ref().take(free_slots).map(|number| self.copy_partition(number)),
+            );
             let Some(copied) = copying.next().await else { break };
             let (part, read) = copied?;
             tally.keys += part.keys;
@@ -159,21 +170,21 @@ impl Copying<'_> {
     }
 
     /// Backs up one partition. Returns its manifest entry and the number of value bytes read.
-    async fn partition(&self, number: u32) -> Result<(Part, u64), Failure> {
+    async fn copy_partition(&self, number: u32) -> Result<(PartitionBackup, u64), Failure> {
         let earlier = self.before.and_then(|(path, kept)| {
             let part = kept.partitions.iter().find(|part| part.partition == number)?;
             Some((path, part))
         });
         if let Some((path, part)) = earlier
-            && let Some(copied) = self.changes(path, part).await?
+            && let Some(copied) = self.copy_incrementally(path, part).await?
         {
             return Ok(copied);
         }
-        let mut part = Part { partition: number, ..Part::default() };
+        let mut part = PartitionBackup { partition: number, ..PartitionBackup::default() };
         let mut file = None;
-        self.each(number, false, |_, items| {
+        self.for_each_page(number, false, |_, items| {
             for item in items {
-                self.keep(&mut file, &mut part, (&item.key, &item.siblings, &item.context))?;
+                self.write_key(&mut file, &mut part, (&item.key, &item.siblings, &item.context))?;
             }
             Ok(())
         })
@@ -184,19 +195,19 @@ impl Copying<'_> {
     }
 
     /// Scans a partition and passes each page to `take`, along with whether the page is complete.
-    async fn each(
+    async fn for_each_page(
         &self,
         partition: u32,
         keys_only: bool,
         mut take: impl FnMut(bool, Vec<ScanItem>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let partition = Some(partition);
-        let wanted = Wanted { partition, limit: PAGE_KEYS, keys_only, ..Wanted::default() };
+        let filter = ScanFilter { partition, limit: PAGE_KEYS, keys_only, ..ScanFilter::default() };
         let mut cursor = Bytes::new();
         loop {
             let asked = Instant::now();
-            let mut page = self.pages.page(self.settings, &wanted, &cursor).await?;
-            tokio::time::sleep(self.throttle.rest(asked.elapsed())).await;
+            let mut page = self.pages.fetch_page(self.settings, &filter, &cursor).await?;
+            tokio::time::sleep(self.throttle.pause_after(asked.elapsed())).await;
             page.items.retain(|item| !item.siblings.is_empty());
             self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
             take(page.complete, page.items)?;
@@ -208,19 +219,19 @@ impl Copying<'_> {
     }
 
     /// Writes a key's values to the partition's file, creating the file on first use.
-    fn keep(
+    fn write_key(
         &self,
         file: &mut Option<Writer>,
-        part: &mut Part,
+        part: &mut PartitionBackup,
         (key, siblings, context): (&[u8], &[proto::v1::Sibling], &[u8]),
     ) -> Result<(), Failure> {
         // Report a corrupt value and continue, because a partial backup is better than none.
         if let Some(failure) = siblings.iter().find_map(|it| verify(key, it).err()) {
-            failure.report(self.settings.shape());
+            failure.report(self.settings.error_format());
             self.mark_incomplete();
             return Ok(());
         }
-        self.file(file, part)?.key(key, siblings, context)?;
+        self.writer(file, part)?.write_key(key, siblings, context)?;
         part.keys += 1;
         part.value_bytes += siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
         Ok(())
@@ -229,53 +240,60 @@ impl Copying<'_> {
     /// Records that a key is missing from the backup.
     fn mark_incomplete(&self) {
         self.is_complete.store(false, Ordering::Relaxed);
-        self.pages.lacks([]);
+        self.pages.record_missing([]);
     }
 
-    fn file<'f>(
+    fn writer<'f>(
         &self,
         file: &'f mut Option<Writer>,
-        part: &Part,
+        part: &PartitionBackup,
     ) -> Result<&'f mut Writer, Failure> {
-        let made = match file.take() {
-            Some(made) => made,
+        let writer = match file.take() {
+            Some(writer) => writer,
             None => {
                 let (keyspace, at) = (&self.settings.keyspace, part.files.len());
                 let name = format!("{keyspace}.{:05}.{at}.jsonl.zst", part.partition);
                 Writer::new(self.new, name)?
             }
         };
-        Ok(file.insert(made))
+        Ok(file.insert(writer))
     }
 
     /// Reuses the partition's files from an earlier backup and adds the changes since then. Returns
     /// `None` if the partition should be rewritten in full instead.
-    async fn changes(&self, path: &Path, earlier: &Part) -> Result<Option<(Part, u64)>, Failure> {
+    async fn copy_incrementally(
+        &self,
+        path: &Path,
+        earlier: &PartitionBackup,
+    ) -> Result<Option<(PartitionBackup, u64)>, Failure> {
         if earlier.files.len() >= FILES_MAX {
             return Ok(None);
         }
         let (folder, files) = (path.to_owned(), earlier.files.clone());
-        let known = tokio::task::spawn_blocking(move || records::marks(&folder, &files)).await;
+        let known =
+            tokio::task::spawn_blocking(move || records::read_fingerprints(&folder, &files)).await;
         // A corrupt earlier backup cannot be reused, so back up the partition in full.
         let Ok(Ok(known)) = known else { return Ok(None) };
-        let mut found = Compared { gone: known, ..Compared::default() };
-        self.each(earlier.partition, true, |is_complete, items| {
+        let mut found = PartitionDiff { unseen: known, ..PartitionDiff::default() };
+        self.for_each_page(earlier.partition, true, |is_complete, items| {
             found.compare(is_complete, items);
             Ok(())
         })
         .await?;
-        let Compared { gone, changed, mut same, is_complete } = found;
+        let PartitionDiff { unseen: gone, changed, unchanged: mut same, is_complete } = found;
         if changed.len() as u64 > same.keys {
             return Ok(None);
         }
         same.partition = earlier.partition;
         for file in &earlier.files {
-            share(path, self.new, file)?;
+            link_or_copy(path, self.new, file)?;
             same.files.push(file.clone());
         }
         let (mut part, mut file, mut read) = (same, None, 0);
         match is_complete {
-            true => gone.keys().try_for_each(|key| self.file(&mut file, &part)?.deleted(key))?,
+            true => gone
+                .keys()
+                .try_for_each(|key| self.writer(&mut file, &part)?.write_deletion(key))?,
             // Keys absent from an incomplete page may still exist, so keep them.
             false => part.keys += gone.len() as u64,
         }
@@ -285,13 +303,13 @@ impl Copying<'_> {
                 let outcomes = self.get(&keys).await?;
                 let asked = keys.drain(..outcomes.len().clamp(1, keys.len()));
                 for (key, outcome) in asked.zip(outcomes) {
-                    let Some(reply) = self.found(&key, outcome) else { continue };
+                    let Some(reply) = self.reply_or_report(&key, outcome) else { continue };
                     read += reply.siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
                     match reply.siblings.is_empty() {
-                        true => self.file(&mut file, &part)?.deleted(&key)?,
+                        true => self.writer(&mut file, &part)?.write_deletion(&key)?,
                         false => {
                             let held = (&key[..], &reply.siblings[..], &reply.context[..]);
-                            self.keep(&mut file, &mut part, held)?;
+                            self.write_key(&mut file, &mut part, held)?;
                         }
                     }
                 }
@@ -302,57 +320,58 @@ impl Copying<'_> {
     }
 
     async fn get(&self, keys: &[Bytes]) -> Result<Vec<GetOutcome>, Failure> {
-        let reply = self.connection.call("get many keys", Kind::Read, |budget| GetManyRequest {
-            keyspace: self.settings.keyspace.clone(),
-            keys: keys.to_vec(),
-            r: None,
-            timeout_ms: server_ms(budget),
-        });
+        let reply =
+            self.connection.call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
+                keyspace: self.settings.keyspace.clone(),
+                keys: keys.to_vec(),
+                r: None,
+                timeout_ms: server_ms(budget),
+            });
         reply.await.map(|reply| reply.outcomes)
     }
 
     /// Returns the reply for a key. If the key could not be read, reports the error and marks the
     /// backup incomplete.
-    fn found(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
+    fn reply_or_report(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
         let detail = match outcome.outcome {
             Some(get_outcome::Outcome::Found(reply)) => return Some(reply),
             Some(get_outcome::Outcome::Failed(detail)) => detail,
             None => proto::v1::ErrorDetail::default(),
         };
         let status = proto::error::status(&detail);
-        Failure::of_status(&status, &format!("get {}", key::show(key)))
-            .report(self.settings.shape());
+        Failure::from_status(&status, &format!("get {}", key::show(key)))
+            .report(self.settings.error_format());
         self.mark_incomplete();
         None
     }
 }
 
 /// The differences between a partition and its copy in an earlier backup.
-struct Compared {
+struct PartitionDiff {
     /// Keys in the earlier backup that the scan has not returned yet.
-    gone: HashMap<Bytes, Mark>,
+    unseen: HashMap<Bytes, Fingerprint>,
     changed: Vec<Bytes>,
     /// Totals for the unchanged keys.
-    same: Part,
+    unchanged: PartitionBackup,
     is_complete: bool,
 }
 
-impl Default for Compared {
+impl Default for PartitionDiff {
     fn default() -> Self {
-        let (gone, changed) = (HashMap::new(), Vec::new());
-        Self { gone, changed, same: Part::default(), is_complete: true }
+        let (unseen, changed) = (HashMap::new(), Vec::new());
+        Self { unseen, changed, unchanged: PartitionBackup::default(), is_complete: true }
     }
 }
 
-impl Compared {
+impl PartitionDiff {
     fn compare(&mut self, is_complete: bool, items: Vec<ScanItem>) {
         self.is_complete &= is_complete;
         for ScanItem { key, siblings, context } in items {
             let values = siblings.iter().map(|it| (it.expires_at_ms, it.checksum));
-            let mark = records::mark(&context, values);
-            if self.gone.remove(&key) == Some(mark) {
-                self.same.keys += 1;
-                self.same.value_bytes += siblings.iter().map(|it| it.size).sum::<u64>();
+            let mark = records::fingerprint(&context, values);
+            if self.unseen.remove(&key) == Some(mark) {
+                self.unchanged.keys += 1;
+                self.unchanged.value_bytes += siblings.iter().map(|it| it.size).sum::<u64>();
             } else {
                 self.changed.push(key);
             }
@@ -361,7 +380,7 @@ impl Compared {
 }
 
 /// Hard-links or copies a file from an earlier backup into the new one.
-fn share(from: &Path, to: &Path, file: &Stored) -> Result<(), Failure> {
+fn link_or_copy(from: &Path, to: &Path, file: &DataFile) -> Result<(), Failure> {
     let (from, to) = (from.join(&file.name), to.join(&file.name));
     // Some file systems do not support hard links.
     let shared = fs::hard_link(&from, &to).or_else(|_| {

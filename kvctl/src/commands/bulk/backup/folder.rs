@@ -1,8 +1,8 @@
 //! The backup directory, which has one subdirectory per backup, named by creation time.
 
-use super::manifest::{self, DIRECTORY_MODE, Damaged, FILE_MODE, Manifest};
+use super::manifest::{self, CorruptFile, DIRECTORY_MODE, FILE_MODE, Manifest};
 use crate::advice;
-use crate::args::{BackupCheck, Which};
+use crate::args::{BackupCheck, BackupSelector};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -16,28 +16,28 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// Name prefix of a backup directory that is still being written.
-const UNFINISHED: &str = ".unfinished-";
+const UNFINISHED_PREFIX: &str = ".unfinished-";
 
 const LOCK: &str = ".lock";
 
 /// A backup on disk, with its parsed manifest.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct StoredBackup {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
     /// The unused copy of the manifest, if that copy is corrupt.
-    pub damaged_manifest: Option<Damaged>,
+    pub corrupt_manifest: Option<CorruptFile>,
 }
 
-impl Found {
+impl StoredBackup {
     fn read(id: String, path: PathBuf) -> Result<Self, Failure> {
         let (manifest, damaged_manifest) = Manifest::read(&path)?;
-        Ok(Self { id, path, manifest, damaged_manifest })
+        Ok(Self { id, path, manifest, corrupt_manifest: damaged_manifest })
     }
 
-    pub(super) fn warn_of_damaged_manifest(&self, settings: &Settings) {
-        if let Some(Damaged { file, problem }) = &self.damaged_manifest {
+    pub(super) fn warn_if_manifest_corrupt(&self, settings: &Settings) {
+        if let Some(CorruptFile { file, problem }) = &self.corrupt_manifest {
             let path = self.path.join(file);
             note(settings, &format!("warning: ignoring corrupt {}: {problem}", path.display()));
         }
@@ -45,12 +45,13 @@ impl Found {
 
     /// Narrows the backup to the keyspace that `--keyspace` names, if that option is given.
     pub(super) fn select(mut self, settings: &Settings) -> Result<Self, Failure> {
-        if !settings.keyspace_typed {
+        if !settings.has_keyspace_flag {
             return Ok(self);
         }
         self.manifest.keyspaces.retain(|kept| kept.policy.name == settings.keyspace);
         if self.manifest.keyspaces.is_empty() {
-            let what = format!("backup {} does not contain keyspace {}", self.id, settings.keyspace);
+            let what =
+                format!("backup {} does not contain keyspace {}", self.id, settings.keyspace);
             return Err(
                 Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed")
             );
@@ -63,7 +64,7 @@ impl Found {
     }
 
     /// Fails if the backup is incomplete, unless the user has accepted that with `--force`.
-    pub(super) fn check_complete(&self, which: &Which, exit: Exit) -> Result<(), Failure> {
+    pub(super) fn check_complete(&self, which: &BackupSelector, exit: Exit) -> Result<(), Failure> {
         let Manifest { complete, missing, cluster, .. } = &self.manifest;
         if *complete || which.force == Some(BackupCheck::Incomplete) {
             return Ok(());
@@ -78,18 +79,18 @@ impl Found {
         Err(Failure::new(exit, "BACKUP_INCOMPLETE", what)
             .why(why)
             .state("nothing was changed")
-            .advice(format!("{advice}\n{}", advice::again("--force=incomplete")))
+            .advice(format!("{advice}\n{}", advice::rerun_with("--force=incomplete")))
             .field("missing", missing.clone().into()))
     }
 }
 
 /// A directory of backups, locked against concurrent writers.
-pub(super) struct Folder {
+pub(super) struct BackupDirectory {
     path: PathBuf,
     _lock: File,
 }
 
-impl Folder {
+impl BackupDirectory {
     /// Opens and locks the directory, creating it if necessary. Removes unfinished backups left by
     /// killed processes.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
@@ -111,7 +112,7 @@ impl Folder {
         }
         for entry in fs::read_dir(path).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            if entry.file_name().to_string_lossy().starts_with(UNFINISHED) {
+            if entry.file_name().to_string_lossy().starts_with(UNFINISHED_PREFIX) {
                 fs::remove_dir_all(entry.path()).map_err(failed)?;
             }
         }
@@ -119,10 +120,10 @@ impl Folder {
     }
 
     /// Returns the newest backup of a cluster, skipping unreadable backups.
-    pub(super) fn newest(&self, cluster_id: &str) -> Result<Option<Found>, Failure> {
+    pub(super) fn newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
         for id in ids(&self.path)?.into_iter().rev() {
             let path = self.path.join(&id);
-            if let Ok(found) = Found::read(id, path)
+            if let Ok(found) = StoredBackup::read(id, path)
                 && found.manifest.cluster_id == cluster_id
             {
                 return Ok(Some(found));
@@ -134,18 +135,18 @@ impl Folder {
     /// Creates a temporary directory for a new backup. It is removed on drop unless the backup is
     /// finished.
     pub(super) fn begin(&self) -> Result<TempDir, Failure> {
-        let made = tempfile::Builder::new()
-            .prefix(UNFINISHED)
+        let created = tempfile::Builder::new()
+            .prefix(UNFINISHED_PREFIX)
             .permissions(Permissions::from_mode(DIRECTORY_MODE))
             .tempdir_in(&self.path);
-        made.map_err(|error| Failure::file(&self.path, &error))
+        created.map_err(|error| Failure::file(&self.path, &error))
     }
 
     /// Writes the manifest and renames the backup to its final name. The backup is durable when
     /// this returns.
-    pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<Found, Failure> {
+    pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<StoredBackup, Failure> {
         let failed = |error: io::Error| Failure::file(&self.path, &error);
-        let text = crate::output::pretty(&manifest)?;
+        let text = crate::output::json_pretty(&manifest)?;
         for name in [manifest::NAME, manifest::COPY_NAME] {
             proto::file::write(&new.path().join(name), text.as_bytes(), FILE_MODE)
                 .map_err(failed)?;
@@ -157,12 +158,12 @@ impl Folder {
         // The directory has been renamed, so disable its cleanup.
         let _ = new.keep();
         File::open(&self.path).and_then(|folder| folder.sync_all()).map_err(failed)?;
-        Ok(Found { id, path, manifest, damaged_manifest: None })
+        Ok(StoredBackup { id, path, manifest, corrupt_manifest: None })
     }
 
     /// Returns the timestamp for a new backup, which is later than all existing backups even if the
     /// clock has gone back.
-    pub(super) fn now_ms(&self) -> Result<u64, Failure> {
+    pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
         let mut now_ms = now_ms();
         if let Some(last) = ids(&self.path)?.last() {
             let newest = Manifest::read(&self.path.join(last)).map_or(0, |(it, _)| it.made_at_ms);
@@ -203,16 +204,18 @@ fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns all backups in a directory, oldest first, each with the result of reading its manifest.
-pub(super) fn all(folder: &Path) -> Result<Vec<Result<Found, Failure>>, Failure> {
-    let read = |id: String| Found::read(id.clone(), folder.join(id));
+pub(super) fn read_all(folder: &Path) -> Result<Vec<Result<StoredBackup, Failure>>, Failure> {
+    let read = |id: String| StoredBackup::read(id.clone(), folder.join(id));
     Ok(ids(folder)?.into_iter().map(read).collect())
 }
 
 /// Returns the selected backup, which is either inside the given directory or the directory itself.
-pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> {
+pub(super) fn find(
+    BackupSelector { dir, backup, .. }: &BackupSelector,
+) -> Result<StoredBackup, Failure> {
     if backup.is_none() && is_backup(dir) {
         let id = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
-        return Found::read(id, dir.clone());
+        return StoredBackup::read(id, dir.clone());
     }
     let mut ids = ids(dir)?;
     if let Some(wanted) = backup {
@@ -227,39 +230,42 @@ pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> 
         return Err(Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", what).advice(list));
     };
     let path = dir.join(&id);
-    Found::read(id, path)
+    StoredBackup::read(id, path)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn which(dir: &Path, backup: Option<&str>) -> Which {
-        Which { dir: dir.to_owned(), backup: backup.map(str::to_owned), force: None }
+    fn selector(dir: &Path, backup: Option<&str>) -> BackupSelector {
+        BackupSelector { dir: dir.to_owned(), backup: backup.map(str::to_owned), force: None }
     }
 
     #[test]
-    fn a_backup_is_there_when_it_is_finished_and_not_before() {
+    fn backup_is_visible_only_after_it_is_finished() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open(dir.path()).unwrap();
+        let folder = BackupDirectory::open(dir.path()).unwrap();
         let manifest = |at_ms| Manifest::new("test".to_owned(), "c1".to_owned(), at_ms);
         drop(folder.begin().unwrap());
         let killed = folder.begin().unwrap().keep();
-        assert_eq!(find(&which(dir.path(), None)).unwrap_err().exit, Exit::NotFound);
+        assert_eq!(find(&selector(dir.path(), None)).unwrap_err().exit, Exit::NotFound);
         let first = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_250)).unwrap();
         assert_eq!(first.id, "2026-11-23T140207.250Z");
         let second = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_251)).unwrap();
-        assert!(Folder::open(dir.path()).is_err(), "the directory must be locked");
+        assert!(BackupDirectory::open(dir.path()).is_err(), "the directory must be locked");
 
         assert_eq!(folder.newest("c1").unwrap().unwrap().id, second.id);
-        assert!(folder.newest("c2").unwrap().is_none(), "backups of other clusters must be ignored");
-        assert_eq!(all(dir.path()).unwrap().len(), 2);
-        assert_eq!(find(&which(dir.path(), None)).unwrap().id, second.id);
-        assert_eq!(find(&which(dir.path(), Some(&first.id))).unwrap().path, first.path);
-        assert_eq!(find(&which(&first.path, None)).unwrap().id, first.id);
+        assert!(
+            folder.newest("c2").unwrap().is_none(),
+            "backups of other clusters must be ignored"
+        );
+        assert_eq!(read_all(dir.path()).unwrap().len(), 2);
+        assert_eq!(find(&selector(dir.path(), None)).unwrap().id, second.id);
+        assert_eq!(find(&selector(dir.path(), Some(&first.id))).unwrap().path, first.path);
+        assert_eq!(find(&selector(&first.path, None)).unwrap().id, first.id);
         assert!(killed.exists());
         drop(folder);
-        drop(Folder::open(dir.path()).unwrap());
+        drop(BackupDirectory::open(dir.path()).unwrap());
         assert!(!killed.exists(), "the next open must remove the unfinished backup");
     }
 }

@@ -39,23 +39,23 @@ pub(super) struct Manifest {
     pub complete: bool,
     /// Nodes that were unavailable while some of the data was read.
     pub missing: Vec<String>,
-    pub keyspaces: Vec<Kept>,
+    pub keyspaces: Vec<KeyspaceBackup>,
 }
 
 /// The manifest entry for one keyspace.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Kept {
-    pub policy: Policy,
+pub(super) struct KeyspaceBackup {
+    pub policy: KeyspaceSettings,
     /// Whether the whole keyspace was read. If absent, only the backup-level `complete` flag is
     /// known.
     pub complete: Option<bool>,
     /// The non-empty partitions.
-    pub partitions: Vec<Part>,
+    pub partitions: Vec<PartitionBackup>,
 }
 
 /// The settings of a backed-up keyspace.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Policy {
+pub(super) struct KeyspaceSettings {
     pub name: String,
     pub n: u32,
     pub r: u32,
@@ -71,18 +71,18 @@ pub(super) struct Policy {
 
 /// The manifest entry for one partition.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Part {
+pub(super) struct PartitionBackup {
     pub partition: u32,
     pub keys: u64,
     pub value_bytes: u64,
     /// The partition's data files. The first contains all keys, and each later file contains the
     /// changes since the previous one.
-    pub files: Vec<Stored>,
+    pub files: Vec<DataFile>,
 }
 
 /// A data file in the backup directory.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Stored {
+pub(super) struct DataFile {
     pub name: String,
     pub bytes: u64,
     pub sha256: String,
@@ -90,7 +90,7 @@ pub(super) struct Stored {
 
 /// A backup file that failed verification.
 #[derive(Clone, Debug, JsonSchema, Serialize)]
-pub(super) struct Damaged {
+pub(super) struct CorruptFile {
     pub file: String,
     pub problem: String,
 }
@@ -110,12 +110,12 @@ impl Manifest {
 
     /// Reads the manifest of the backup in a directory, or its copy if the manifest is unreadable.
     /// Also returns which of the two is corrupt, if either is.
-    pub(super) fn read(backup: &Path) -> Result<(Self, Option<Damaged>), Failure> {
+    pub(super) fn read(backup: &Path) -> Result<(Self, Option<CorruptFile>), Failure> {
         let read = |name: &str| {
             let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;
             Self::parse(&bytes)
         };
-        let damaged = |file: &str, problem| Some(Damaged { file: file.to_owned(), problem });
+        let damaged = |file: &str, problem| Some(CorruptFile { file: file.to_owned(), problem });
         match (read(NAME), read(COPY_NAME)) {
             (Ok(manifest), Ok(copy)) if manifest == copy => Ok((manifest, None)),
             (Ok(manifest), Ok(_)) => {
@@ -127,7 +127,7 @@ impl Manifest {
             (Err(problem), Ok(copy)) => Ok((copy, damaged(NAME, problem))),
             (Err(problem), Err(_)) => {
                 let what = format!("cannot use backup manifest {}", backup.join(NAME).display());
-                Err(Failure::new(Exit::No, "BACKUP_DAMAGED", what)
+                Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", what)
                     .why(problem)
                     .advice("choose another backup with --backup"))
             }
@@ -136,25 +136,33 @@ impl Manifest {
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatHeader {
             format: u32,
         }
         let text = |error: serde_json::Error| error.to_string();
-        let Head { format } = serde_json::from_slice(bytes).map_err(text)?;
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(text)?;
         if format > FORMAT {
-            return Err(format!("unsupported backup format {format}, written by a newer kvctl version"));
+            return Err(format!(
+                "unsupported backup format {format}, written by a newer kvctl version"
+            ));
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(text)?;
         // The listed files will be opened, so reject names that escape the backup directory.
         let is_plain = |name: &str| Path::new(name).file_name().is_some_and(|it| it == name);
         if let Some(file) = manifest.files().find(|file| !is_plain(&file.name)) {
-            return Err(format!("the manifest refers to a file outside the backup directory: {}", file.name));
+            return Err(format!(
+                "the manifest refers to a file outside the backup directory: {}",
+                file.name
+            ));
         }
         Ok(manifest)
     }
 
-    pub(super) fn files(&self) -> impl Iterator<Item = &Stored> {
-        self.keyspaces.iter().flat_map(|kept| &kept.partitions).flat_map(|part| &part.files)
+    pub(super) fn files(&self) -> impl Iterator<Item = &DataFile> {
+        self.keyspaces
+            .iter()
+            .flat_map(|keyspace_backup| &keyspace_backup.partitions)
+            .flat_map(|part| &part.files)
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -167,9 +175,9 @@ pub(super) fn create_file(path: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(FILE_MODE).open(path)
 }
 
-impl Stored {
+impl DataFile {
     /// Verifies the file's size and checksum. The error describes the mismatch.
-    pub(super) fn check(&self, backup: &Path) -> Result<(), String> {
+    pub(super) fn verify(&self, backup: &Path) -> Result<(), String> {
         let (mut hasher, mut bytes) = (Sha256::new(), 0);
         let file = File::open(backup.join(&self.name)).map_err(|error| error.to_string())?;
         let mut file = BufReader::with_capacity(READ_BYTES, file);
@@ -193,7 +201,7 @@ impl Stored {
     }
 }
 
-impl Kept {
+impl KeyspaceBackup {
     pub(super) fn keys(&self) -> u64 {
         self.partitions.iter().map(|part| part.keys).sum()
     }
@@ -203,8 +211,8 @@ impl Kept {
     }
 }
 
-impl Policy {
-    pub(super) fn of(keyspace: &Keyspace) -> Self {
+impl KeyspaceSettings {
+    pub(super) fn from_keyspace(keyspace: &Keyspace) -> Self {
         Self {
             name: keyspace.name.clone(),
             n: keyspace.n,
@@ -222,7 +230,7 @@ impl Policy {
 
     /// Returns a keyspace definition with these settings, named `name`, for a cluster of `nodes`
     /// nodes.
-    pub(super) fn made(&self, name: &str, nodes: u32) -> Result<Keyspace, Failure> {
+    pub(super) fn to_keyspace(&self, name: &str, nodes: u32) -> Result<Keyspace, Failure> {
         let unknown = |what: &str| {
             let what = format!("keyspace {} has an unknown setting: {what}", self.name);
             Failure::new(Exit::Refused, "BACKUP_NEWER", what)
@@ -260,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keyspace_is_made_as_it_was_as_far_as_there_are_nodes() {
+    fn restored_keyspace_keeps_its_settings_within_the_node_count() {
         let keyspace = Keyspace {
             name: "a".to_owned(),
             n: 3,
@@ -273,30 +281,30 @@ mod tests {
             group_by: "/".to_owned(),
             ..Keyspace::default()
         };
-        let policy = Policy::of(&keyspace);
-        assert_eq!(policy.made("a", 9).unwrap(), keyspace);
-        let smaller = policy.made("b", 2).unwrap();
+        let policy = KeyspaceSettings::from_keyspace(&keyspace);
+        assert_eq!(policy.to_keyspace("a", 9).unwrap(), keyspace);
+        let smaller = policy.to_keyspace("b", 2).unwrap();
         assert_eq!((smaller.name.as_str(), smaller.n, smaller.r, smaller.w), ("b", 2, 2, 2));
-        let newer = Policy { mode: "MODE_OF_TOMORROW".to_owned(), ..policy };
-        assert_eq!(newer.made("a", 3).unwrap_err().exit, Exit::Refused);
+        let newer = KeyspaceSettings { mode: "MODE_OF_TOMORROW".to_owned(), ..policy };
+        assert_eq!(newer.to_keyspace("a", 3).unwrap_err().exit, Exit::Refused);
     }
 
     #[test]
-    fn a_manifest_that_leads_elsewhere_or_is_newer_is_refused() {
+    fn manifest_with_escaping_path_or_newer_format_is_rejected() {
         let manifest = Manifest::new("test".to_owned(), "00".to_owned(), 1);
         let text = |manifest: &Manifest| serde_json::to_vec(manifest).unwrap();
         assert_eq!(Manifest::parse(&text(&manifest)).unwrap(), manifest);
         let newer = Manifest { format: FORMAT + 1, ..manifest.clone() };
         assert!(Manifest::parse(&text(&newer)).unwrap_err().contains("newer"));
         for name in ["../x", "/etc/passwd", "a/b", "..", ""] {
-            let file = Stored { name: name.to_owned(), bytes: 0, sha256: String::new() };
-            let part = Part { files: vec![file], ..Part::default() };
-            let kept = Kept {
-                policy: Policy::of(&Keyspace::default()),
+            let file = DataFile { name: name.to_owned(), bytes: 0, sha256: String::new() };
+            let part = PartitionBackup { files: vec![file], ..PartitionBackup::default() };
+            let keyspace_backup = KeyspaceBackup {
+                policy: KeyspaceSettings::from_keyspace(&Keyspace::default()),
                 complete: None,
                 partitions: vec![part],
             };
-            let bad = Manifest { keyspaces: vec![kept], ..manifest.clone() };
+            let bad = Manifest { keyspaces: vec![keyspace_backup], ..manifest.clone() };
             assert!(Manifest::parse(&text(&bad)).is_err(), "{name}");
         }
     }

@@ -1,8 +1,8 @@
 //! Backup data files: compressed lines in the format of `dump`. A line without a value records that
 //! the key was deleted since the previous file.
 
-use super::manifest::{Part, Stored, create_file};
-use crate::commands::bulk::load::{Expiry, Item, Place, Value, Values};
+use super::manifest::{DataFile, PartitionBackup, create_file};
+use crate::commands::bulk::load::{Expiry, Item, SourcePosition, Value, Values};
 use crate::context;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -33,12 +33,15 @@ struct Line<'a> {
 }
 
 /// A fingerprint that distinguishes the states of a key.
-pub(super) type Mark = [u8; 16];
+pub(super) type Fingerprint = [u8; 16];
 
 /// Computes a key's fingerprint from its context and each value's expiry time and checksum. The
 /// context alone is not enough, because neither a touch nor a partial reset of a counter changes
 /// it.
-pub(super) fn mark(context: &[u8], values: impl IntoIterator<Item = (u64, u32)>) -> Mark {
+pub(super) fn fingerprint(
+    context: &[u8],
+    values: impl IntoIterator<Item = (u64, u32)>,
+) -> Fingerprint {
     let mut values: Vec<(u64, u32)> = values.into_iter().collect();
     values.sort_unstable();
     let mut hasher = Sha256::new();
@@ -48,26 +51,26 @@ pub(super) fn mark(context: &[u8], values: impl IntoIterator<Item = (u64, u32)>)
     }
     hasher.update(context);
     hasher.update((values.len() as u64).to_be_bytes());
-    let mut mark = Mark::default();
+    let mut mark = Fingerprint::default();
     mark.copy_from_slice(&hasher.finalize()[..16]);
     mark
 }
 
 /// A writer for one backup data file.
 pub(super) struct Writer {
-    out: write::Encoder<'static, Hashed>,
+    out: write::Encoder<'static, HashingFile>,
     path: PathBuf,
     name: String,
 }
 
 /// A file that tracks the size and hash of the bytes written to it.
-struct Hashed {
+struct HashingFile {
     file: File,
     bytes: u64,
     hasher: Sha256,
 }
 
-impl Write for Hashed {
+impl Write for HashingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.hasher.update(&bytes[..written]);
@@ -84,15 +87,15 @@ impl Writer {
     /// Creates a data file, which must not exist yet.
     pub(super) fn new(folder: &Path, name: String) -> Result<Self, Failure> {
         let path = folder.join(&name);
-        let made = create_file(&path).and_then(|file| {
-            write::Encoder::new(Hashed { file, bytes: 0, hasher: Sha256::new() }, LEVEL)
+        let created = create_file(&path).and_then(|file| {
+            write::Encoder::new(HashingFile { file, bytes: 0, hasher: Sha256::new() }, LEVEL)
         });
-        let out = made.map_err(|error| Failure::file(&path, &error))?;
+        let out = created.map_err(|error| Failure::file(&path, &error))?;
         Ok(Self { out, path, name })
     }
 
     /// Writes a key's values.
-    pub(super) fn key(
+    pub(super) fn write_key(
         &mut self,
         key: &[u8],
         siblings: &[Sibling],
@@ -100,7 +103,7 @@ impl Writer {
     ) -> Result<(), Failure> {
         let (key, context) = (base64(key), context::to_text(context));
         siblings.iter().try_for_each(|sibling| {
-            self.line(&Line {
+            self.write_line(&Line {
                 key_b64: &key,
                 value_b64: Some(&base64(&sibling.value)),
                 context: Some(&context),
@@ -110,29 +113,29 @@ impl Writer {
     }
 
     /// Records that a key was deleted.
-    pub(super) fn deleted(&mut self, key: &[u8]) -> Result<(), Failure> {
+    pub(super) fn write_deletion(&mut self, key: &[u8]) -> Result<(), Failure> {
         let key_b64 = &base64(key);
-        self.line(&Line { key_b64, value_b64: None, context: None, expires_at_ms: None })
+        self.write_line(&Line { key_b64, value_b64: None, context: None, expires_at_ms: None })
     }
 
-    fn line(&mut self, line: &Line<'_>) -> Result<(), Failure> {
-        let text = crate::output::one_line(line)?;
+    fn write_line(&mut self, line: &Line<'_>) -> Result<(), Failure> {
+        let text = crate::output::json_line(line)?;
         let written = self.out.write_all(text.as_bytes());
         written.map_err(|error| Failure::file(&self.path, &error))
     }
 
     /// Finishes the file and syncs it to disk.
-    pub(super) fn finish(self) -> Result<Stored, Failure> {
+    pub(super) fn finish(self) -> Result<DataFile, Failure> {
         let finished = self.out.finish().and_then(|done| done.file.sync_all().map(|()| done));
         let done = finished.map_err(|error| Failure::file(&self.path, &error))?;
         let sha256 = hex(&done.hasher.finalize());
-        Ok(Stored { name: self.name, bytes: done.bytes, sha256 })
+        Ok(DataFile { name: self.name, bytes: done.bytes, sha256 })
     }
 }
 
 /// A key as recorded in a data file. A record without values marks a deletion.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Key {
+struct KeyRecord {
     key: Bytes,
     values: Vec<Bytes>,
     context: Bytes,
@@ -141,14 +144,14 @@ struct Key {
 }
 
 /// An iterator over the keys of a data file.
-struct Keys {
+struct KeyReader {
     lines: BufReader<read::Decoder<'static, BufReader<File>>>,
     path: PathBuf,
     /// A lookahead record, read to check whether it belongs to the previous key.
-    ahead: Option<Key>,
+    ahead: Option<KeyRecord>,
 }
 
-impl Keys {
+impl KeyReader {
     fn open(path: PathBuf) -> Result<Self, Failure> {
         let opened = File::open(&path).and_then(read::Decoder::new);
         match opened {
@@ -157,7 +160,7 @@ impl Keys {
         }
     }
 
-    fn line(&mut self) -> Result<Option<Key>, Failure> {
+    fn read_line(&mut self) -> Result<Option<KeyRecord>, Failure> {
         if self.ahead.is_some() {
             return Ok(self.ahead.take());
         }
@@ -166,43 +169,43 @@ impl Keys {
         if read.map_err(|error| Failure::file(&self.path, &error))? == 0 {
             return Ok(None);
         }
-        match parsed(&text) {
+        match parse_line(&text) {
             Ok(key) => Ok(Some(key)),
-            Err(why) => Err(damaged(&self.path).why(why)),
+            Err(why) => Err(corrupt_file_error(&self.path).why(why)),
         }
     }
 }
 
-fn parsed(text: &str) -> Result<Key, String> {
+fn parse_line(text: &str) -> Result<KeyRecord, String> {
     let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let bytes = |text: &str| {
         let bytes = from_base64(text).map(Bytes::from);
-        bytes.map_err(|failure| failure.in_short())
+        bytes.map_err(|failure| failure.summary())
     };
     let context = line.context.map_or(Ok(Bytes::new()), context::from_text);
-    Ok(Key {
+    Ok(KeyRecord {
         key: bytes(line.key_b64)?,
         values: line.value_b64.map(bytes).transpose()?.into_iter().collect(),
-        context: context.map_err(|failure| failure.in_short())?,
+        context: context.map_err(|failure| failure.summary())?,
         expiries: line.value_b64.map(|_| line.expires_at_ms.unwrap_or(0)).into_iter().collect(),
     })
 }
 
-pub(super) fn damaged(path: &Path) -> Failure {
+pub(super) fn corrupt_file_error(path: &Path) -> Failure {
     let what = format!("{} is corrupt", path.display());
-    Failure::new(Exit::No, "BACKUP_DAMAGED", what)
+    Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", what)
 }
 
-impl Iterator for Keys {
-    type Item = Result<Key, Failure>;
+impl Iterator for KeyReader {
+    type Item = Result<KeyRecord, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut key = match self.line().transpose()? {
+        let mut key = match self.read_line().transpose()? {
             Ok(key) => key,
             failed => return Some(failed),
         };
         loop {
-            match self.line() {
+            match self.read_line() {
                 Ok(Some(next)) if next.key == key.key => {
                     key.values.extend(next.values);
                     key.expiries.extend(next.expiries);
@@ -218,14 +221,17 @@ impl Iterator for Keys {
 }
 
 /// Returns the fingerprint of every key in a partition. Fails if any of its files is corrupt.
-pub(super) fn marks(backup: &Path, files: &[Stored]) -> Result<HashMap<Bytes, Mark>, Failure> {
+pub(super) fn read_fingerprints(
+    backup: &Path,
+    files: &[DataFile],
+) -> Result<HashMap<Bytes, Fingerprint>, Failure> {
     let mut marks = HashMap::new();
     for file in files {
-        file.check(backup).map_err(|why| damaged(&backup.join(&file.name)).why(why))?;
-        for key in Keys::open(backup.join(&file.name))? {
-            let Key { key, values, context, expiries } = key?;
+        file.verify(backup).map_err(|why| corrupt_file_error(&backup.join(&file.name)).why(why))?;
+        for key in KeyReader::open(backup.join(&file.name))? {
+            let KeyRecord { key, values, context, expiries } = key?;
             let checksums = values.iter().map(|value| checksum(&key, value));
-            let mark = mark(&context, expiries.into_iter().zip(checksums));
+            let mark = fingerprint(&context, expiries.into_iter().zip(checksums));
             match values.is_empty() {
                 true => marks.remove(&key),
                 false => marks.insert(key, mark),
@@ -237,33 +243,33 @@ pub(super) fn marks(backup: &Path, files: &[Stored]) -> Result<HashMap<Bytes, Ma
 
 /// An iterator that yields a backed-up keyspace's keys to `load`, taking each key from the newest
 /// file that has it.
-pub(super) struct Items {
+pub(super) struct BackupItems {
     backup: PathBuf,
-    parts: std::vec::IntoIter<Part>,
+    parts: std::vec::IntoIter<PartitionBackup>,
     /// The unread files of the current partition, oldest first.
-    files: Vec<Stored>,
-    keys: Option<Keys>,
+    files: Vec<DataFile>,
+    keys: Option<KeyReader>,
     /// Keys already found in newer files. Keys from the oldest file are not recorded.
     seen: HashSet<Bytes>,
 }
 
-impl Items {
-    pub(super) fn new(backup: PathBuf, parts: Vec<Part>) -> Self {
+impl BackupItems {
+    pub(super) fn new(backup: PathBuf, parts: Vec<PartitionBackup>) -> Self {
         let (parts, seen) = (parts.into_iter(), HashSet::new());
         Self { backup, parts, files: Vec::new(), keys: None, seen }
     }
 
-    fn key(&mut self) -> Result<Option<(Key, PathBuf)>, Failure> {
+    fn next_key(&mut self) -> Result<Option<(KeyRecord, PathBuf)>, Failure> {
         loop {
             if let Some(keys) = &mut self.keys
                 && let Some(key) = keys.next()
             {
                 let key = key?;
-                let is_news = match self.files.is_empty() {
+                let is_newest = match self.files.is_empty() {
                     true => !self.seen.contains(&key.key),
                     false => self.seen.insert(key.key.clone()),
                 };
-                if is_news && !key.values.is_empty() {
+                if is_newest && !key.values.is_empty() {
                     return Ok(Some((key, keys.path.clone())));
                 }
                 continue;
@@ -274,26 +280,27 @@ impl Items {
                 self.seen.clear();
             }
             let file = self.files.pop();
-            self.keys = file.map(|file| Keys::open(self.backup.join(file.name))).transpose()?;
+            self.keys =
+                file.map(|file| KeyReader::open(self.backup.join(file.name))).transpose()?;
         }
     }
 }
 
-impl Iterator for Items {
+impl Iterator for BackupItems {
     type Item = Result<Item, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let value = |(bytes, at_ms)| Value { bytes, expiry: Expiry::from_timestamp(at_ms) };
-        let item = |(key, path): (Key, PathBuf)| Item {
+        let item = |(key, path): (KeyRecord, PathBuf)| Item {
             source_bytes: key.values.iter().map(|value| value.len() as u64).sum(),
             key: key.key,
-            values: Values::Here(key.values.into_iter().zip(key.expiries).map(value).collect()),
-            is_all: true,
+            values: Values::InMemory(key.values.into_iter().zip(key.expiries).map(value).collect()),
+            is_complete: true,
             context: Some(key.context),
-            place: Place::File(path),
+            position: SourcePosition::File(path),
             unknown_fields: Vec::new(),
         };
-        Some(self.key().transpose()?.map(item))
+        Some(self.next_key().transpose()?.map(item))
     }
 }
 
@@ -317,51 +324,52 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_partition_is_as_its_last_file_left_it(states in prop::collection::vec(state(), 1..5)) {
+        fn restored_partition_matches_its_newest_file(states in prop::collection::vec(state(), 1..5)) {
             let folder = tempfile::tempdir().unwrap();
             let (mut files, mut before) = (Vec::new(), State::new());
             for (at, state) in states.iter().enumerate() {
                 let mut file = Writer::new(folder.path(), at.to_string()).unwrap();
                 for (key, values) in state.iter().filter(|(key, it)| before.get(key) != Some(it)) {
                     let siblings: Vec<Sibling> = values.iter().map(sibling).collect();
-                    file.key(&[*key], &siblings, &[at as u8]).unwrap();
+                    file.write_key(&[*key], &siblings, &[at as u8]).unwrap();
                 }
                 let gone = before.keys().filter(|key| !state.contains_key(key));
-                gone.for_each(|key| file.deleted(&[*key]).unwrap());
+                gone.for_each(|key| file.write_deletion(&[*key]).unwrap());
                 files.push(file.finish().unwrap());
                 before = state.clone();
             }
-            let part = Part { files: files.clone(), ..Part::default() };
-            let other = Part { files: files[..1].to_vec(), ..Part::default() };
+            let part = PartitionBackup { files: files.clone(), ..PartitionBackup::default() };
+            let other = PartitionBackup { files: files[..1].to_vec(), ..PartitionBackup::default() };
             let mut found = Vec::new();
-            for item in Items::new(folder.path().to_owned(), vec![part, other]) {
-                let Item { key, values: Values::Here(values), .. } = item.unwrap() else {
+            for item in BackupItems::new(folder.path().to_owned(), vec![part, other]) {
+                let Item { key, values: Values::InMemory(values), .. } = item.unwrap() else {
                     panic!("expected an in-memory value");
                 };
                 found.push((key[0], values));
             }
-            let mut wanted = Vec::new();
+            let mut expected = Vec::new();
             for state in [&before, &states[0]] {
                 for (key, values) in state {
                     let value = |(bytes, at_ms): &(Vec<u8>, u64)| Value {
                         bytes: bytes.clone().into(),
                         expiry: Expiry::from_timestamp(*at_ms),
                     };
-                    wanted.push((*key, values.iter().map(value).collect::<Vec<_>>()));
+                    expected.push((*key, values.iter().map(value).collect::<Vec<_>>()));
                 }
             }
             found.sort();
-            wanted.sort();
-            prop_assert_eq!(found, wanted);
-            let marks = marks(folder.path(), &files).unwrap();
+            expected.sort();
+            prop_assert_eq!(found, expected);
+            let marks = read_fingerprints(folder.path(), &files).unwrap();
             prop_assert_eq!(marks.len(), before.len());
         }
     }
 
     #[test]
-    fn a_mark_depends_on_context_expiry_and_checksum() {
-        assert_ne!(mark(b"c", [(0, 1)]), mark(b"c", [(0, 2)]));
-        let mark = |context, expiries: &[u64]| mark(context, expiries.iter().map(|at| (*at, 1)));
+    fn fingerprint_depends_on_context_expiry_and_checksum() {
+        assert_ne!(fingerprint(b"c", [(0, 1)]), fingerprint(b"c", [(0, 2)]));
+        let mark =
+            |context, expiries: &[u64]| fingerprint(context, expiries.iter().map(|at| (*at, 1)));
         let one = mark(b"c", &[0, 5]);
         assert_eq!(one, mark(b"c", &[5, 0]));
         for other in [mark(b"c", &[0]), mark(b"d", &[0, 5]), mark(b"c", &[0, 6]), mark(b"c", &[])] {

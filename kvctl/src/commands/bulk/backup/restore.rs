@@ -1,11 +1,11 @@
 //! `backup restore`: restores keys into the original cluster or another one.
 
-use super::folder::{self, Found};
-use super::manifest::Kept;
-use super::records::{Items, damaged};
+use super::folder::{self, StoredBackup};
+use super::manifest::KeyspaceBackup;
+use super::records::{BackupItems, corrupt_file_error};
 use super::verify;
-use crate::args::{OnConflict, Which};
-use crate::commands::bulk::load::{self, How, Source};
+use crate::args::{BackupSelector, OnConflict};
+use crate::commands::bulk::load::{self, LoadOptions, Source};
 use crate::commands::topology::keyspaces;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
@@ -24,31 +24,31 @@ use std::time::Duration;
 pub(super) const PARALLEL: usize = 1024;
 
 /// A keyspace to be restored.
-struct Restored {
-    kept: Kept,
+struct RestoreTarget {
+    backup: KeyspaceBackup,
     into: String,
     /// The keyspace to create, if the destination does not exist.
-    made: Option<Keyspace>,
+    to_create: Option<Keyspace>,
 }
 
 pub(super) async fn run(
     settings: &Settings,
     connection: &Connection,
-    which: Which,
+    selector: BackupSelector,
     into: Option<String>,
-    how: How,
+    options: LoadOptions,
 ) -> Result<Exit, Failure> {
-    if into.is_some() && !settings.keyspace_typed {
+    if into.is_some() && !settings.has_keyspace_flag {
         return Err(Failure::usage("--into requires --keyspace")
             .why("--keyspace selects which keyspace of the backup to restore")
             .state("nothing was changed"));
     }
-    let found = folder::find(&which)?.select(settings)?;
-    found.warn_of_damaged_manifest(settings);
-    found.check_complete(&which, Exit::Refused)?;
-    let (found, bad) = verify::checked(found).await?;
+    let found = folder::find(&selector)?.select(settings)?;
+    found.warn_if_manifest_corrupt(settings);
+    found.check_complete(&selector, Exit::Refused)?;
+    let (found, bad) = verify::verify_files(found).await?;
     if let Some(bad) = bad.first() {
-        return Err(damaged(&found.path.join(&bad.file))
+        return Err(corrupt_file_error(&found.path.join(&bad.file))
             .why(bad.problem.clone())
             .state("nothing was changed")
             .advice(
@@ -56,7 +56,7 @@ pub(super) async fn run(
             ));
     }
     let view = connection.view().await?;
-    let there = |name: &str| {
+    let existing = |name: &str| {
         let mut keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
         keyspaces.find(|keyspace| keyspace.name == name)
     };
@@ -64,68 +64,75 @@ pub(super) async fn run(
     let mut restored = Vec::new();
     for kept in found.manifest.keyspaces.clone() {
         let into = into.clone().unwrap_or_else(|| kept.policy.name.clone());
-        let made = there(&into).is_none().then(|| kept.policy.made(&into, nodes)).transpose()?;
-        if let Some(keyspace) = there(&into).or(made.as_ref()) {
-            how.check(keyspace)?;
+        let to_create =
+            existing(&into).is_none().then(|| kept.policy.to_keyspace(&into, nodes)).transpose()?;
+        if let Some(keyspace) = existing(&into).or(to_create.as_ref()) {
+            options.check(keyspace)?;
         }
-        restored.push(Restored { kept, into, made });
+        restored.push(RestoreTarget { backup: kept, into, to_create });
     }
     // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
-    note(&unmuted, &source(&found, &view));
-    for line in details(&found, &restored, how.on_conflict) {
+    note(&unmuted, &describe_source(&found, &view));
+    for line in describe_changes(&found, &restored, options.on_conflict) {
         note(if settings.yes { settings } else { &unmuted }, &line);
     }
     let question = Question {
-        what: format!("restoring backup {}", found.id),
+        action: format!("restoring backup {}", found.id),
         details: Vec::new(),
-        ask: "Restore this backup?".to_owned(),
+        prompt: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
 
     let mut exits = Vec::new();
-    for Restored { kept, into, made } in restored {
-        if let Some(keyspace) = made {
-            keyspaces::make(connection, &keyspace).await?;
+    for RestoreTarget { backup: kept, into, to_create } in restored {
+        if let Some(keyspace) = to_create {
+            keyspaces::create_keyspace(connection, &keyspace).await?;
         }
         note(settings, &format!("keyspace {into}"));
         let total = Some(kept.value_bytes());
-        let items = Box::new(Items::new(found.path.clone(), kept.partitions));
+        let items = Box::new(BackupItems::new(found.path.clone(), kept.partitions));
         let settings = Settings { keyspace: into, ..settings.clone() };
-        exits.push(load::store(&settings, connection, &how, Source { items, total }).await?);
+        exits.push(load::store(&settings, connection, &options, Source { items, total }).await?);
     }
     let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
     exits.retain(|exit| *exit != Exit::Ok);
-    Ok(Exit::of_many(done, &exits))
+    Ok(Exit::from_outcomes(done, &exits))
 }
 
 /// Returns a line that identifies the backup, its cluster and the destination cluster. It includes
 /// IDs because cluster names need not be unique.
-fn source(Found { id, manifest, .. }: &Found, view: &ClusterView) -> String {
+fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &ClusterView) -> String {
     let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
     format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
 }
 
 /// Describes what the restore will change.
-fn details(found: &Found, restored: &[Restored], on_conflict: OnConflict) -> Vec<String> {
+fn describe_changes(
+    found: &StoredBackup,
+    restored: &[RestoreTarget],
+    on_conflict: OnConflict,
+) -> Vec<String> {
     let mut details = Vec::new();
     if !found.manifest.complete {
         details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
     }
-    for Restored { kept, into, made } in restored {
+    for RestoreTarget { backup: kept, into, to_create: made } in restored {
         let keys = kept.keys();
         details.push(match made {
             Some(Keyspace { n, r, w, .. }) => {
                 let mode = made.as_ref().map_or("", |keyspace| mode_name(keyspace.mode()));
-                format!("  {keys} keys into keyspace {into}, which will be created: N{n} R{r} W{w} \
-                     {mode}")
+                format!(
+                    "  {keys} keys into keyspace {into}, which will be created: N{n} R{r} W{w} \
+                     {mode}"
+                )
             }
             None => format!("  {keys} keys into keyspace {into}"),
         });
     }
-    if restored.iter().any(|restored| restored.made.is_none()) {
+    if restored.iter().any(|restored| restored.to_create.is_none()) {
         let written = match on_conflict {
             OnConflict::Replace => "revert to their backed-up values",
             OnConflict::Sibling => "get their backed-up values as siblings",

@@ -11,13 +11,13 @@ use std::time::Duration;
 const PARALLEL_MAX: usize = 8;
 
 /// Interval between latency samples.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum number of requests between two samples for the latency to be meaningful.
 const REQUESTS_MIN: u64 = 50;
 
 /// Ratio of pause time to work time when requests are still slow at one partition at a time.
-const REST: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 
 /// The concurrency limit of one backup.
 #[derive(Debug)]
@@ -44,41 +44,44 @@ impl Throttle {
     }
 
     /// Returns how long to pause after a page whose read took `took`.
-    pub(super) fn rest(&self, took: Duration) -> Duration {
+    pub(super) fn pause_after(&self, took: Duration) -> Duration {
         match self.parallel.load(Ordering::Relaxed) {
-            0 => took * REST,
+            0 => took * PAUSE_FACTOR,
             _ => Duration::ZERO,
         }
     }
 
     /// Continuously adjusts the concurrency to the request latency. Never returns.
     pub(super) async fn adapt<T>(&self, connection: &Connection) -> T {
-        let (mut before, mut felt) = (None, Felt { recent_us: 0, least_us: self.before_us });
+        let (mut before, mut estimate) =
+            (None, LatencyEstimate { recent_us: 0, least_us: self.before_us });
         loop {
             // Ignore errors and retry at the next sample. The copy itself reports a lasting
             // failure.
             if let Ok(view) = connection.view().await {
                 let now = latencies(&view);
                 if let Some(before) = before.replace(now) {
-                    let parallel =
-                        felt.next(self.parallel.load(Ordering::Relaxed), since(&before, &now));
+                    let parallel = estimate.next(
+                        self.parallel.load(Ordering::Relaxed),
+                        histogram_delta(&before, &now),
+                    );
                     self.parallel.store(parallel, Ordering::Relaxed);
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 }
 
 /// The controller's estimate of the request latency.
 #[derive(Debug, Default)]
-struct Felt {
+struct LatencyEstimate {
     /// The smoothed p99 latency. `least_us` is the lowest value it has had.
     recent_us: u64,
     least_us: u64,
 }
 
-impl Felt {
+impl LatencyEstimate {
     /// Returns the new concurrency, given the current one and the latest latency histogram.
     fn next(&mut self, parallel: usize, took: [u64; BUCKETS]) -> usize {
         if took.iter().sum::<u64>() < REQUESTS_MIN {
@@ -113,7 +116,7 @@ fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
 
 /// Returns the histogram of the requests between two samples. Saturates because a restarted node
 /// resets its counts.
-fn since(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
+fn histogram_delta(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
     std::array::from_fn(|at| now[at].saturating_sub(before[at]))
 }
 
@@ -122,23 +125,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_gives_way_while_it_is_felt_and_not_else() {
+    fn throttle_backs_off_only_while_latency_is_high() {
         let took = |bucket: usize, count| {
             let mut took = [0; BUCKETS];
             took[bucket] = count;
             took
         };
-        let (mut felt, mut parallel) = (Felt::default(), 1);
-        assert_eq!(felt.next(parallel, took(0, 0)), PARALLEL_MAX, "an idle cluster allows full speed");
-        let mut hear = |bucket, times| {
+        let (mut estimate, mut parallel) = (LatencyEstimate::default(), 1);
+        assert_eq!(
+            estimate.next(parallel, took(0, 0)),
+            PARALLEL_MAX,
+            "an idle cluster allows full speed"
+        );
+        let mut observe = |bucket, times| {
             for _ in 0..times {
-                parallel = felt.next(parallel, took(bucket, 1000));
+                parallel = estimate.next(parallel, took(bucket, 1000));
             }
             parallel
         };
         let (quick, slow) = (BUCKETS / 3, BUCKETS / 2);
-        assert_eq!(hear(quick, 20), PARALLEL_MAX);
-        assert_eq!(hear(slow, 4), 0);
-        assert_eq!(hear(quick, 60), PARALLEL_MAX);
+        assert_eq!(observe(quick, 20), PARALLEL_MAX);
+        assert_eq!(observe(slow, 4), 0);
+        assert_eq!(observe(quick, 60), PARALLEL_MAX);
     }
 }

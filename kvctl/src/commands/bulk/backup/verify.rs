@@ -1,36 +1,37 @@
 //! `backup verify`: checks the integrity of backup files.
 
-use super::folder::{self, Found};
-use super::manifest::Damaged;
-use crate::args::Which;
+use super::folder::{self, StoredBackup};
+use super::manifest::CorruptFile;
+use crate::args::BackupSelector;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{Answer, Envelope, note};
+use crate::output::{CommandResult, Envelope, note};
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The result of verifying a backup, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Verified {
+pub(crate) struct VerifyReport {
     backup: String,
     files: usize,
     file_bytes: String,
-    damaged: Vec<Damaged>,
+    damaged: Vec<CorruptFile>,
     /// Whether all data could be read when the backup was created.
     complete: bool,
 }
 
-pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failure> {
-    let found = folder::find(&which)?.select(settings)?;
-    let (found, mut damaged) = checked(found).await?;
-    let (complete, accepted) = (found.manifest.complete, found.check_complete(&which, Exit::No));
+pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result<Exit, Failure> {
+    let found = folder::find(&selector)?.select(settings)?;
+    let (found, mut damaged) = verify_files(found).await?;
+    let (complete, accepted) =
+        (found.manifest.complete, found.check_complete(&selector, Exit::NegativeResult));
     let files = found.manifest.files().count();
     let bytes = found.manifest.file_bytes();
     let text = match damaged.len() {
-        0 if found.damaged_manifest.is_some() => {
+        0 if found.corrupt_manifest.is_some() => {
             format!(
                 "{}: one copy of the manifest is corrupt; all {files} data files are intact",
                 found.id
@@ -39,17 +40,23 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
         0 => format!("{}: {files} files, {}, all intact", found.id, size(bytes)),
         bad => format!("{}: {bad} of {files} files are corrupt", found.id),
     };
-    damaged.extend(found.damaged_manifest);
+    damaged.extend(found.corrupt_manifest);
     let mut table = Table::new(&["FILE", "PROBLEM"]);
-    for Damaged { file, problem } in &damaged {
+    for CorruptFile { file, problem } in &damaged {
         table.row(vec![file.clone().into(), problem.clone().into()]);
     }
-    let exit = if damaged.is_empty() { Exit::Ok } else { Exit::No };
-    let answer = Answer {
+    let exit = if damaged.is_empty() { Exit::Ok } else { Exit::NegativeResult };
+    let answer = CommandResult {
         names: damaged.iter().map(|damaged| damaged.file.clone()).collect(),
-        envelope: &Envelope::bare(
+        envelope: &Envelope::without_cluster(
             "kvctl.backup.verify/v1",
-            Verified { backup: found.id, files, file_bytes: bytes.to_string(), damaged, complete },
+            VerifyReport {
+                backup: found.id,
+                files,
+                file_bytes: bytes.to_string(),
+                damaged,
+                complete,
+            },
         ),
         heading: String::new(),
         table,
@@ -62,11 +69,13 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
 }
 
 /// Verifies every data file of a backup. Returns the backup and its corrupt files.
-pub(super) async fn checked(found: Found) -> Result<(Found, Vec<Damaged>), Failure> {
+pub(super) async fn verify_files(
+    found: StoredBackup,
+) -> Result<(StoredBackup, Vec<CorruptFile>), Failure> {
     let check = move || {
         let damaged = found.manifest.files().filter_map(|file| {
-            let problem = file.check(&found.path).err()?;
-            Some(Damaged { file: file.name.clone(), problem })
+            let problem = file.verify(&found.path).err()?;
+            Some(CorruptFile { file: file.name.clone(), problem })
         });
         let damaged = damaged.collect();
         (found, damaged)

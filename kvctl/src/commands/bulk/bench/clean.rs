@@ -1,9 +1,9 @@
 //! `bench --clean`: deletes the keys left by interrupted runs and by `--keep`.
 
-use super::live::Live;
+use super::live::LiveProgress;
 use super::records::PREFIX;
 use crate::commands::data::delete::send;
-use crate::commands::data::scan::{self, Wanted};
+use crate::commands::data::scan::{self, ScanFilter};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -19,18 +19,18 @@ const PAGE: u32 = 1024;
 const PARALLEL: usize = 32;
 
 pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let wanted =
-        Wanted { prefix: PREFIX.into(), limit: PAGE, keys_only: true, ..Wanted::default() };
+    let filter =
+        ScanFilter { prefix: PREFIX.into(), limit: PAGE, keys_only: true, ..ScanFilter::default() };
     let (mut cursor, mut deleted) = (Bytes::new(), 0);
-    let mut live = Live::new(settings, "deleting");
+    let mut live = LiveProgress::new(settings, "deleting");
     loop {
-        let page = scan::page(settings, connection, &wanted, &cursor).await?;
-        let there = page.items.into_iter().filter(|item| !item.siblings.is_empty());
-        let keys: Vec<Bytes> = there.map(|item| item.key).collect();
+        let page = scan::fetch_page(settings, connection, &filter, &cursor).await?;
+        let live_items = page.items.into_iter().filter(|item| !item.siblings.is_empty());
+        let keys: Vec<Bytes> = live_items.map(|item| item.key).collect();
         deleted += keys.len() as u64;
         let deletes = keys.into_iter().map(|key| Ok(delete(settings, connection, key)));
         iter(deletes).try_buffer_unordered(PARALLEL).try_collect::<Vec<()>>().await?;
-        live.show("deleting", progress(&page.next), &counted(deleted, "key"));
+        live.show("deleting", percent_scanned(&page.next), &counted(deleted, "key"));
         if page.next.is_empty() {
             break;
         }
@@ -48,6 +48,6 @@ async fn delete(settings: &Settings, connection: &Connection, key: Bytes) -> Res
 
 /// Estimates the percentage scanned. Pages are in ring order, and a cursor starts with its ring
 /// position.
-fn progress(next: &[u8]) -> u64 {
+fn percent_scanned(next: &[u8]) -> u64 {
     next.first().map_or(100, |first| u64::from(*first) * 100 / 256)
 }

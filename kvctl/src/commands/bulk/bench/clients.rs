@@ -1,11 +1,11 @@
 //! Benchmark clients. Each has its own connection and one request in flight.
 
-use super::ledger::{Fault, Ledger, judge};
+use super::ledger::{Fault, Ledger, check_read};
 use super::rng::Rng;
 use super::schedule::Schedule;
 use super::stats::Stats;
-use super::transport::{RequestOptions, StoredValues, Transport, lost};
-use super::workload::{Next, Operation, Workload};
+use super::transport::{RequestOptions, StoredValues, Transport, connection_lost};
+use super::workload::{NextRequest, Operation, Workload};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
@@ -23,22 +23,22 @@ use std::time::{Duration, Instant};
 const CONNECTING_MAX: usize = 8;
 
 /// Back-off after a failed request.
-const PAUSE: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Time limit for retrying an unmeasured request, such as one that loads or deletes a key.
-const PERSISTENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// State shared by all clients of a run.
-pub(super) struct Run {
+pub(super) struct BenchRun {
     pub options: RequestOptions,
     /// Request options with the keyspace's own R and W, used for unmeasured requests.
-    pub usual: RequestOptions,
+    pub default_options: RequestOptions,
     pub workload: Workload,
     pub ledger: Ledger,
     pub stats: Stats,
     pub verify: bool,
     /// Keys that had an unexpected value during the final verification.
-    pub doubtful: Mutex<Vec<(u64, Fault)>>,
+    pub suspect_keys: Mutex<Vec<(u64, Fault)>>,
     /// Names of the target nodes, in the same order as `addresses`.
     pub nodes: Vec<String>,
     pub addresses: Vec<String>,
@@ -50,7 +50,7 @@ pub(super) struct Run {
 
 /// One benchmark client.
 pub(super) struct Client {
-    run: Arc<Run>,
+    run: Arc<BenchRun>,
     number: usize,
     /// Index of the node that this client sends requests to.
     node: usize,
@@ -59,13 +59,13 @@ pub(super) struct Client {
 
 /// An unmeasured task that is applied to every key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Chore {
+pub(super) enum KeyTask {
     Load,
     Check,
     Delete,
 }
 
-impl Run {
+impl BenchRun {
     /// Connects the clients, assigning them to nodes round-robin.
     pub(super) async fn connect(self: &Arc<Self>, clients: usize) -> Result<Vec<Client>, Failure> {
         let connecting = (0..clients).map(|number| Client::connect(Arc::clone(self), number));
@@ -77,18 +77,20 @@ impl Run {
         let address = &self.addresses[node];
         if let Some(http) = &self.http {
             let connected = http.connect(address).await;
-            return connected.map(Transport::Http).map_err(|why| lost(&format!("{address} {why}")));
+            return connected
+                .map(Transport::Http)
+                .map_err(|why| connection_lost(&format!("{address} {why}")));
         }
         let addresses = std::slice::from_ref(address);
         let client = client::Client::connect_by(&self.dial, addresses, self.connect_timeout).await;
-        client.map(Transport::Grpc).map_err(|error| lost(&error.to_string()))
+        client.map(Transport::Grpc).map_err(|error| connection_lost(&error.to_string()))
     }
 }
 
 impl Client {
-    async fn connect(run: Arc<Run>, number: usize) -> Result<Self, Failure> {
+    async fn connect(run: Arc<BenchRun>, number: usize) -> Result<Self, Failure> {
         let nodes = run.addresses.len();
-        let mut failure = lost("no node to connect to");
+        let mut failure = connection_lost("no node to connect to");
         for node in (0..nodes).map(|more| (number + more) % nodes) {
             match run.transport(node).await {
                 Ok(transport) => return Ok(Self { run, number, node, transport }),
@@ -104,17 +106,17 @@ impl Client {
         let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
         while let Some(due) = schedule.next().await {
             let next = self.run.workload.next(&mut rng, &self.run.ledger);
-            let outcome = self.ask(next).await;
+            let outcome = self.send_request(next).await;
             let took = due.elapsed();
             let is_counted = due >= counted_from;
             if is_counted {
                 self.run.stats.count(self.number, |counts| match &outcome {
                     Ok(answer) => {
-                        counts.answered(next.operation, took);
+                        counts.record_success(next.operation, took);
                         counts.siblings += u64::from(answer.siblings);
-                        answer.fault.into_iter().for_each(|fault| counts.found(fault));
+                        answer.fault.into_iter().for_each(|fault| counts.record_fault(fault));
                     }
-                    Err(failure) => counts.failed(next.operation, failure),
+                    Err(failure) => counts.record_failure(next.operation, failure),
                 });
             }
             if let Err(failure) = outcome {
@@ -124,20 +126,23 @@ impl Client {
         self
     }
 
-    async fn ask(&mut self, Next { operation, key }: Next) -> Result<Seen, Failure> {
+    async fn send_request(
+        &mut self,
+        NextRequest { operation, key }: NextRequest,
+    ) -> Result<Observation, Failure> {
         let run = Arc::clone(&self.run);
         if operation == Operation::Get {
             return self.read(key).await.map(|(_, seen)| seen);
         }
         // With two concurrent writers, the last value of a key would be ambiguous.
-        let key = if run.verify { run.ledger.take(key) } else { key };
+        let key = if run.verify { run.ledger.lock(key) } else { key };
         let outcome = async {
             let (context, seen) = match operation {
-                Operation::Change => {
-                    let (held, seen) = self.read(key).await?;
-                    (Some(held.context), seen)
+                Operation::ReadModifyWrite => {
+                    let (stored, seen) = self.read(key).await?;
+                    (Some(stored.context), seen)
                 }
-                _ => (None, Seen::default()),
+                _ => (None, Observation::default()),
             };
             let put = run.ledger.begin(key);
             self.transport.put(&run.options, (key, put), context).await?;
@@ -146,30 +151,30 @@ impl Client {
         };
         let outcome = outcome.await;
         if run.verify {
-            run.ledger.release(key);
+            run.ledger.unlock(key);
         }
         outcome
     }
 
-    async fn read(&mut self, key: u64) -> Result<(StoredValues, Seen), Failure> {
+    async fn read(&mut self, key: u64) -> Result<(StoredValues, Observation), Failure> {
         let before = self.run.ledger.acknowledged(key);
-        let held = self.transport.get(&self.run.options, key).await?;
-        let fault = if self.run.verify { self.run.judge(key, before, &held) } else { None };
-        if held.values.is_empty() && before > 0 && fault.is_none() {
+        let stored = self.transport.get(&self.run.options, key).await?;
+        let fault = if self.run.verify { self.run.verify_read(key, before, &stored) } else { None };
+        if stored.values.is_empty() && before > 0 && fault.is_none() {
             return Err(Failure::new(
                 Exit::NotFound,
                 "NOT_FOUND",
                 "an acknowledged key was not found",
             ));
         }
-        let seen = Seen { siblings: held.values.len() > 1, fault };
-        Ok((held, seen))
+        let seen = Observation { siblings: stored.values.len() > 1, fault };
+        Ok((stored, seen))
     }
 
     /// Backs off after a failure, and switches to another node if this one is unresponsive, as an
     /// application would.
     async fn recover(&mut self, failure: &Failure) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(FAILURE_BACKOFF).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
             let next = (self.node + 1) % self.run.addresses.len();
             if let Ok(transport) = self.run.transport(next).await {
@@ -180,9 +185,9 @@ impl Client {
     }
 
     /// Runs `chore` on keys claimed from the shared counter `next` until none remain.
-    pub(super) async fn work(
+    pub(super) async fn process_keys(
         mut self,
-        chore: Chore,
+        chore: KeyTask,
         next: Arc<AtomicU64>,
         keys: u64,
     ) -> (Self, Result<(), Failure>) {
@@ -192,8 +197,8 @@ impl Client {
                 return (self, Ok(()));
             }
             let started = Instant::now();
-            while let Err(failure) = self.one(chore, key).await {
-                if started.elapsed() > PERSISTENCE {
+            while let Err(failure) = self.run_task(chore, key).await {
+                if started.elapsed() > RETRY_TIMEOUT {
                     next.store(keys, Relaxed);
                     return (self, Err(failure));
                 }
@@ -203,27 +208,32 @@ impl Client {
     }
 
     /// Rechecks a key that had an unexpected value.
-    pub(super) async fn look_again(&mut self, key: u64) -> Result<(), Failure> {
-        self.one(Chore::Check, key).await
+    pub(super) async fn recheck(&mut self, key: u64) -> Result<(), Failure> {
+        self.run_task(KeyTask::Check, key).await
     }
 
-    async fn one(&mut self, chore: Chore, key: u64) -> Result<(), Failure> {
+    async fn run_task(&mut self, chore: KeyTask, key: u64) -> Result<(), Failure> {
         let run = Arc::clone(&self.run);
         match chore {
-            Chore::Load => {
+            KeyTask::Load => {
                 let put = run.ledger.begin(key);
-                self.transport.put(&run.usual, (key, put), None).await?;
+                self.transport.put(&run.default_options, (key, put), None).await?;
                 run.ledger.acknowledge(key, put);
                 Ok(())
             }
             // Skip unwritten keys, because deleting them would still create tombstones.
-            Chore::Delete if !run.ledger.is_tried(key) => Ok(()),
-            Chore::Delete => self.transport.delete(&run.usual, run.usual.records.key(key)).await,
-            Chore::Check => {
+            KeyTask::Delete if !run.ledger.was_attempted(key) => Ok(()),
+            KeyTask::Delete => {
+                self.transport
+                    .delete(&run.default_options, run.default_options.records.key(key))
+                    .await
+            }
+            KeyTask::Check => {
                 let before = run.ledger.acknowledged(key);
-                let held = self.transport.get(&run.usual, key).await?;
-                if let Some(fault) = run.judge(key, before, &held) {
-                    let mut doubtful = run.doubtful.lock().unwrap_or_else(PoisonError::into_inner);
+                let stored = self.transport.get(&run.default_options, key).await?;
+                if let Some(fault) = run.verify_read(key, before, &stored) {
+                    let mut doubtful =
+                        run.suspect_keys.lock().unwrap_or_else(PoisonError::into_inner);
                     doubtful.push((key, fault));
                 }
                 Ok(())
@@ -234,28 +244,31 @@ impl Client {
 
 /// Observations from one request: whether it found siblings, and any verification fault.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct Observation {
     siblings: bool,
     fault: Option<Fault>,
 }
 
-impl Run {
-    fn judge(&self, key: u64, before: u32, held: &StoredValues) -> Option<Fault> {
-        let put_of = |value| self.options.records.put_of(key, value);
-        let found: Vec<Option<u32>> = held.values.iter().map(|value| put_of(value)).collect();
-        judge(before, &found)
+impl BenchRun {
+    fn verify_read(&self, key: u64, before: u32, stored: &StoredValues) -> Option<Fault> {
+        let put_of = |value| self.options.records.identify_put(key, value);
+        let found: Vec<Option<u32>> = stored.values.iter().map(|value| put_of(value)).collect();
+        check_read(before, &found)
     }
 }
 
 /// Runs `work` on every client concurrently and waits for all of them.
-pub(super) async fn together<T, R>(clients: Vec<Client>, work: impl Fn(Client) -> R) -> Vec<T>
+pub(super) async fn run_concurrently<T, R>(
+    clients: Vec<Client>,
+    work: impl Fn(Client) -> R,
+) -> Vec<T>
 where
     T: Send + 'static,
     R: Future<Output = T> + Send + 'static,
 {
-    let at_work: Vec<_> = clients.into_iter().map(|client| tokio::spawn(work(client))).collect();
+    let tasks: Vec<_> = clients.into_iter().map(|client| tokio::spawn(work(client))).collect();
     let mut done = Vec::new();
-    for client in at_work {
+    for client in tasks {
         // A task that panicked has no result.
         done.extend(client.await);
     }

@@ -10,17 +10,17 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 /// The progress display of a benchmark phase.
-pub(super) enum Live {
+pub(super) enum LiveProgress {
     Bar(ProgressBar),
     Lines(LineThrottle),
-    Nothing,
+    Hidden,
 }
 
-impl Live {
+impl LiveProgress {
     /// Starts the display for a phase of the run.
-    pub(super) fn new(settings: &Settings, doing: &'static str) -> Self {
+    pub(super) fn new(settings: &Settings, phase: &'static str) -> Self {
         if settings.quiet {
-            return Self::Nothing;
+            return Self::Hidden;
         }
         if !io::stderr().is_terminal() {
             return Self::Lines(LineThrottle::new());
@@ -30,30 +30,30 @@ impl Live {
         if let Ok(style) = style {
             bar.set_style(style.progress_chars(if settings.ascii { "#>-" } else { "█▉░" }));
         }
-        bar.set_prefix(doing);
+        bar.set_prefix(phase);
         Self::Bar(bar)
     }
 
     /// Shows the percentage completed and a status message.
-    pub(super) fn show(&mut self, doing: &str, percent: u64, said: &str) {
+    pub(super) fn show(&mut self, phase: &str, percent: u64, message: &str) {
         match self {
             Self::Bar(bar) => {
-                bar.set_prefix(doing.to_owned());
+                bar.set_prefix(phase.to_owned());
                 bar.set_position(percent);
-                bar.set_message(said.to_owned());
+                bar.set_message(message.to_owned());
             }
             Self::Lines(throttle) => {
-                if throttle.due(percent) {
-                    let line = format!("{} {doing} {percent}% {said}", time_of_day(now_ms()));
+                if throttle.should_print(percent) {
+                    let line = format!("{} {phase} {percent}% {message}", time_of_day(now_ms()));
                     let _ = writeln!(io::stderr(), "{}", line.trim_end());
                 }
             }
-            Self::Nothing => {}
+            Self::Hidden => {}
         }
     }
 }
 
-impl Drop for Live {
+impl Drop for LiveProgress {
     /// Clears the bar so that later output does not overwrite it.
     fn drop(&mut self) {
         if let Self::Bar(bar) = self {
@@ -63,10 +63,10 @@ impl Drop for Live {
 }
 
 /// Summarizes the last interval of length `time`, such as `9120/s p50=1.2ms p99=4.9ms failed=0`.
-pub(super) fn lately(recent: &Counts, time: Duration) -> String {
-    let answered = recent.of_all();
+pub(super) fn interval_summary(recent: &Counts, time: Duration) -> String {
+    let answered = recent.total_histogram();
     let rate = answered.len() as f64 / time.as_secs_f64().max(0.001);
-    let at = |q| quantile(&answered, q).map_or_else(|| "-".to_owned(), latency);
+    let at = |q| quantile(&answered, q).map_or_else(|| "-".to_owned(), format_latency);
     format!("{rate:.0}/s p50={} p99={} failed={}", at(0.5), at(0.99), recent.failures(None))
 }
 
@@ -76,7 +76,7 @@ pub(super) fn quantile(latencies: &Histogram<u64>, q: f64) -> Option<u64> {
 }
 
 /// Formats a latency with three digits, such as `0.412ms`, `4.12ms`, `41.2ms` or `4.12s`.
-pub(super) fn latency(us: u64) -> String {
+pub(super) fn format_latency(us: u64) -> String {
     let (value, unit) = if us < 999_500 { (us as f64 / 1e3, "ms") } else { (us as f64 / 1e6, "s") };
     let digits = match value {
         ..0.9995 => 3,
@@ -105,17 +105,17 @@ mod tests {
             (999_600, "1.00s"),
             (61_200_000, "61.2s"),
         ] {
-            assert_eq!(latency(us), text);
+            assert_eq!(format_latency(us), text);
         }
     }
 
     #[test]
-    fn a_line_is_of_the_last_second_and_makes_nothing_up() {
+    fn summary_covers_the_last_interval_and_omits_missing_latencies() {
         let mut recent = Counts::new();
-        assert_eq!(lately(&recent, Duration::from_secs(1)), "0/s p50=- p99=- failed=0");
-        (0..99).for_each(|_| recent.answered(Operation::Get, Duration::from_micros(500)));
-        recent.answered(Operation::Put, Duration::from_millis(7));
-        let said = lately(&recent, Duration::from_millis(500));
-        assert_eq!(said, "200/s p50=0.500ms p99=0.500ms failed=0");
+        assert_eq!(interval_summary(&recent, Duration::from_secs(1)), "0/s p50=- p99=- failed=0");
+        (0..99).for_each(|_| recent.record_success(Operation::Get, Duration::from_micros(500)));
+        recent.record_success(Operation::Put, Duration::from_millis(7));
+        let message = interval_summary(&recent, Duration::from_millis(500));
+        assert_eq!(message, "200/s p50=0.500ms p99=0.500ms failed=0");
     }
 }

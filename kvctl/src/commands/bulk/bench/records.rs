@@ -1,7 +1,7 @@
 //! Generates values that identify their put, so that reads can be verified byte for byte.
 
 use super::rng::Rng;
-use crate::args::Sizes;
+use crate::args::SizeRange;
 use bytes::Bytes;
 
 /// Prefix of all keys that `bench` writes.
@@ -15,7 +15,7 @@ pub(super) const NUMBER_BYTES: u32 = 4;
 pub(super) struct Records {
     /// A random ID that distinguishes this run from others.
     pub run: u32,
-    pub sizes: Sizes,
+    pub sizes: SizeRange,
 }
 
 impl Records {
@@ -30,7 +30,7 @@ impl Records {
     }
 
     /// Returns the 16-byte request ID of a put.
-    pub(super) fn name(&self, key: u64, put: u32) -> Bytes {
+    pub(super) fn request_id(&self, key: u64, put: u32) -> Bytes {
         [&self.run.to_be_bytes()[..], &key.to_be_bytes(), &put.to_be_bytes()].concat().into()
     }
 
@@ -38,7 +38,7 @@ impl Records {
     pub(super) fn value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
         let mut rng = Rng::new(Rng::new(seed).next() ^ key);
-        let Sizes { least, most } = self.sizes;
+        let SizeRange { min: least, max: most } = self.sizes;
         let length = least as usize + rng.below(u64::from(most - least) + 1) as usize;
         let mut value = Vec::with_capacity(length + 12);
         value.extend(put.to_le_bytes());
@@ -51,7 +51,7 @@ impl Records {
 
     /// Returns the number of the put that wrote `value`, or `None` if no put of this run wrote it
     /// to this key.
-    pub(super) fn put_of(&self, key: u64, value: &[u8]) -> Option<u32> {
+    pub(super) fn identify_put(&self, key: u64, value: &[u8]) -> Option<u32> {
         let (number, _) = value.split_first_chunk()?;
         let put = u32::from_le_bytes(*number);
         (self.value(key, put) == value).then_some(put)
@@ -65,7 +65,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_value_tells_its_put_and_a_damaged_one_none(
+        fn value_identifies_its_put_unless_corrupt(
             run: u32,
             key in 0_u64..1000,
             put: u32,
@@ -73,21 +73,21 @@ mod tests {
             more in 0_u32..40,
             at: prop::sample::Index,
         ) {
-            let records = Records { run, sizes: Sizes { least, most: least + more } };
+            let records = Records { run, sizes: SizeRange { min: least, max: least + more } };
             let value = records.value(key, put);
             prop_assert!((least..=least + more).contains(&(value.len() as u32)));
-            prop_assert_eq!(records.put_of(key, &value), Some(put));
+            prop_assert_eq!(records.identify_put(key, &value), Some(put));
             let mut damaged = value.to_vec();
             damaged[at.index(value.len())] ^= 1;
-            prop_assert_eq!(records.put_of(key, &damaged), None);
-            prop_assert_eq!(records.put_of(key, &value[..value.len() - 1]), None);
-            prop_assert_eq!(records.put_of(key, &[]), None);
+            prop_assert_eq!(records.identify_put(key, &damaged), None);
+            prop_assert_eq!(records.identify_put(key, &value[..value.len() - 1]), None);
+            prop_assert_eq!(records.identify_put(key, &[]), None);
         }
     }
 
     #[test]
-    fn a_value_may_be_shorter_than_its_number() {
-        let records = Records { run: 1, sizes: Sizes { least: 1, most: 1 } };
+    fn value_may_be_shorter_than_its_put_number() {
+        let records = Records { run: 1, sizes: SizeRange { min: 1, max: 1 } };
         assert_eq!(records.value(5, 6).len(), 1);
         assert_eq!(records.key(5), "kvctl-bench/00000001/0000000005");
     }

@@ -1,10 +1,10 @@
 //! The benchmark report, as a table and as JSON.
 
-use super::clients::Run;
+use super::clients::BenchRun;
+use super::format_sizes;
 use super::ledger::Fault;
-use super::live::{latency, quantile};
-use super::servers::Share;
-use super::sizes;
+use super::live::{format_latency, quantile};
+use super::servers::CpuUsage;
 use super::stats::Counts;
 use super::transport::RequestOptions;
 use super::workload::Operation;
@@ -14,7 +14,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{Answer, Envelope};
+use crate::output::{CommandResult, Envelope};
 use crate::printable::printable;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
@@ -25,34 +25,34 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The results of a run.
-pub(super) struct Measured {
+pub(super) struct BenchResults {
     pub counts: Counts,
     /// Number of scheduled requests that were never sent because no client was free.
     pub unsent: u64,
     /// CPU usage of each node, if the node reports it.
-    pub servers: Vec<(String, Option<Share>)>,
-    pub here: Option<Share>,
-    pub verified: Option<Verified>,
+    pub servers: Vec<(String, Option<CpuUsage>)>,
+    pub client_cpu: Option<CpuUsage>,
+    pub verified: Option<VerificationResult>,
 }
 
 /// The result of the final verification of all keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Verified {
+pub(super) struct VerificationResult {
     keys: u64,
     lost: u64,
     damaged: u64,
 }
 
-impl Verified {
+impl VerificationResult {
     pub(super) fn new(keys: u64, wrong: &[(u64, Fault)]) -> Self {
         let of = |fault| wrong.iter().filter(|(_, it)| *it == fault).count() as u64;
-        Self { keys, lost: of(Fault::Old), damaged: of(Fault::Damaged) }
+        Self { keys, lost: of(Fault::Stale), damaged: of(Fault::Corrupt) }
     }
 }
 
 /// A benchmark report in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Json {
+pub(crate) struct BenchReport {
     mix: String,
     distribution: String,
     keyspace: String,
@@ -74,7 +74,7 @@ pub(crate) struct Json {
     errors: Vec<ErrorJson>,
     unsent: String,
     several_values: String,
-    processors: Processors,
+    processors: CpuUsageJson,
     verified: Option<VerifiedJson>,
 }
 
@@ -102,16 +102,16 @@ struct ErrorJson {
 
 /// CPU usage. Unavailable figures are null.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Processors {
+struct CpuUsageJson {
     /// Total CPU time of all nodes per successful request, in microseconds.
     us_per_request: Option<f64>,
-    nodes: Vec<ProcessorJson>,
+    nodes: Vec<NodeCpuJson>,
     /// CPU usage of the kvctl process, where 1.0 is one fully used core.
     kvctl: Option<f64>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct ProcessorJson {
+struct NodeCpuJson {
     node: String,
     processors: Option<f64>,
 }
@@ -125,12 +125,12 @@ struct VerifiedJson {
     damaged_reads: String,
 }
 
-impl Measured {
+impl BenchResults {
     pub(super) fn print(
         &self,
         settings: &Settings,
         args: &args::Bench,
-        run: &Run,
+        run: &BenchRun,
         view: &ClusterView,
         keyspace: &Keyspace,
     ) -> Result<(), Failure> {
@@ -138,10 +138,10 @@ impl Measured {
         let rows: Vec<(&'static str, Histogram<u64>, u64)> = self.rows();
         let operations = rows
             .iter()
-            .map(|(name, latencies, failed)| OperationJson::of(name, latencies, *failed, seconds));
-        let data = Json {
-            mix: name_of(&run.workload.mix),
-            distribution: name_of(&run.workload.distribution),
+            .map(|(name, latencies, failed)| OperationJson::new(name, latencies, *failed, seconds));
+        let data = BenchReport {
+            mix: value_name(&run.workload.mix),
+            distribution: value_name(&run.workload.distribution),
             keyspace: keyspace.name.clone(),
             n: keyspace.n,
             r: run.options.r.unwrap_or(keyspace.r),
@@ -152,8 +152,8 @@ impl Measured {
             clients: args.clients,
             wanted_per_second: args.rate,
             keys: args.keys.to_string(),
-            value_bytes_min: args.size.least,
-            value_bytes_max: args.size.most,
+            value_bytes_min: args.size.min,
+            value_bytes_max: args.size.max,
             warm_up_ms: args.warm_up.as_millis() as u64,
             measured_ms: args.length.as_millis() as u64,
             operations: operations.collect(),
@@ -163,18 +163,18 @@ impl Measured {
             processors: self.processors(),
             verified: self.verified.map(|verified| self.verified_json(verified)),
         };
-        let answer = Answer {
+        let answer = CommandResult {
             heading: self.heading(settings, args, &data),
             table: table(&rows, seconds),
             names: Vec::new(),
-            envelope: &Envelope::of_view("kvctl.bench/v1", view, data),
+            envelope: &Envelope::from_view("kvctl.bench/v1", view, data),
         };
         answer.print(settings)
     }
 
     /// Returns exit code 11 if verification failed, or 12 if some requests failed.
     pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
-        let Counts { old, damaged, .. } = self.counts;
+        let Counts { stale: old, corrupt: damaged, .. } = self.counts;
         let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));
         let must_be_new = match keyspace.mode() {
             // A linearizable request waits for a majority even if `r` or `w` is lower.
@@ -184,22 +184,22 @@ impl Measured {
         };
         let is_wrong = self.verified.is_some_and(|it| it.lost + it.damaged > 0);
         if is_wrong || damaged > 0 || (old > 0 && must_be_new) {
-            return Exit::No;
+            return Exit::NegativeResult;
         }
         let failed: Vec<Exit> = self.counts.failed.values().map(|(exit, _)| *exit).collect();
-        Exit::of_many(self.counts.of_all().len(), &failed)
+        Exit::from_outcomes(self.counts.total_histogram().len(), &failed)
     }
 
     /// Returns a row for each operation type that occurred, and a total row if there were several.
     fn rows(&self) -> Vec<(&'static str, Histogram<u64>, u64)> {
         let of = |operation: Operation| {
             let failed = self.counts.failures(Some(operation));
-            (operation.name(), self.counts.of(operation).clone(), failed)
+            (operation.name(), self.counts.histogram(operation).clone(), failed)
         };
         let rows = Operation::ALL.map(of).into_iter();
         let mut rows: Vec<_> = rows.filter(|(_, it, failed)| it.len() + failed > 0).collect();
         if rows.len() != 1 {
-            rows.push(("all", self.counts.of_all(), self.counts.failures(None)));
+            rows.push(("all", self.counts.total_histogram(), self.counts.failures(None)));
         }
         rows
     }
@@ -213,38 +213,38 @@ impl Measured {
         failed.map(error).collect()
     }
 
-    fn processors(&self) -> Processors {
+    fn processors(&self) -> CpuUsageJson {
         let all: Option<f64> =
             self.servers.iter().map(|(_, share)| share.map(|share| share.seconds)).sum();
-        let answered = self.counts.of_all().len();
-        let node = |(node, share): &(String, Option<Share>)| ProcessorJson {
+        let answered = self.counts.total_histogram().len();
+        let node = |(node, share): &(String, Option<CpuUsage>)| NodeCpuJson {
             node: node.clone(),
             processors: share.map(|share| share.processors),
         };
-        Processors {
+        CpuUsageJson {
             us_per_request: all.filter(|_| answered > 0).map(|all| all * 1e6 / answered as f64),
             nodes: self.servers.iter().map(node).collect(),
-            kvctl: self.here.map(|share| share.processors),
+            kvctl: self.client_cpu.map(|share| share.processors),
         }
     }
 
-    fn verified_json(&self, verified: Verified) -> VerifiedJson {
+    fn verified_json(&self, verified: VerificationResult) -> VerifiedJson {
         VerifiedJson {
             keys: verified.keys.to_string(),
             lost: verified.lost.to_string(),
             damaged: verified.damaged.to_string(),
-            old_reads: self.counts.old.to_string(),
-            damaged_reads: self.counts.damaged.to_string(),
+            old_reads: self.counts.stale.to_string(),
+            damaged_reads: self.counts.corrupt.to_string(),
         }
     }
 
-    fn heading(&self, settings: &Settings, args: &args::Bench, data: &Json) -> String {
+    fn heading(&self, settings: &Settings, args: &args::Bench, data: &BenchReport) -> String {
         let mut lines = vec![
             format!(
                 "mix {} of {} with {}, {}  keyspace {} N={} R={} W={} {}",
                 data.mix,
                 counted(args.keys.into(), "key"),
-                sizes(args.size),
+                format_sizes(args.size),
                 data.distribution,
                 data.keyspace,
                 data.n,
@@ -264,28 +264,30 @@ impl Measured {
                 duration::format(args.length)
             ),
         ];
-        lines.extend(self.of_processors(settings, &data.processors));
+        lines.extend(self.cpu_line(settings, &data.processors));
         let warning = if settings.ascii { "!" } else { "▲" };
         if self.unsent > 0 {
             let unsent = counted(self.unsent, "request");
-            lines.push(format!("{warning} {unsent} scheduled but never sent because no client was free; \
-                 latencies are understated"));
+            lines.push(format!(
+                "{warning} {unsent} scheduled but never sent because no client was free; \
+                 latencies are understated"
+            ));
         }
         if self.counts.siblings > 0 {
             lines.push(format!("gets returned siblings {} times", self.counts.siblings));
         }
         if let Some(verified) = self.verified {
-            lines.push(self.of_verified(verified, warning));
+            lines.push(self.verification_line(verified, warning));
         }
         let errors = data.errors.iter();
         lines.extend(errors.map(|it| format!("failed  {} {} {}", it.count, it.operation, it.code)));
         lines.iter().map(|line| printable(line) + "\n").collect()
     }
 
-    fn of_processors(&self, settings: &Settings, used: &Processors) -> Option<String> {
+    fn cpu_line(&self, settings: &Settings, used: &CpuUsageJson) -> Option<String> {
         let micro = if settings.ascii { "us" } else { "µs" };
         let each = used.us_per_request?;
-        let share = |it: &ProcessorJson| Some(format!("{} {:.2}", it.node, it.processors?));
+        let share = |it: &NodeCpuJson| Some(format!("{} {:.2}", it.node, it.processors?));
         let mut shares: Vec<String> = used.nodes.iter().filter_map(share).collect();
         shares.extend(used.kvctl.map(|kvctl| format!("this client {kvctl:.2}")));
         let shares = shares.join("  ");
@@ -294,8 +296,8 @@ impl Measured {
         ))
     }
 
-    fn of_verified(&self, verified: Verified, warning: &str) -> String {
-        let Counts { old, damaged, .. } = self.counts;
+    fn verification_line(&self, verified: VerificationResult, warning: &str) -> String {
+        let Counts { stale: old, corrupt: damaged, .. } = self.counts;
         let keys = counted(verified.keys, "key");
         if verified.lost + verified.damaged + old + damaged == 0 {
             return format!(
@@ -311,7 +313,7 @@ impl Measured {
 }
 
 impl OperationJson {
-    fn of(operation: &'static str, latencies: &Histogram<u64>, failed: u64, seconds: f64) -> Self {
+    fn new(operation: &'static str, latencies: &Histogram<u64>, failed: u64, seconds: f64) -> Self {
         let at = |q| quantile(latencies, q);
         Self {
             operation,
@@ -331,10 +333,11 @@ impl OperationJson {
 fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
     let titles =
         ["OPERATION", "ANSWERED", "RATE", "P50", "P90", "P99", "P99.9", "MAX", "FAILED", "+MEAN"];
-    let mut table =
-        Table::new(&titles).with_tsv_name("OPERATION", "what").sparing(&["P90", "ANSWERED"]);
+    let mut table = Table::new(&titles)
+        .with_tsv_name("OPERATION", "what")
+        .with_optional_columns(&["P90", "ANSWERED"]);
     for (name, latencies, failed) in rows {
-        let shown = |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), latency));
+        let shown = |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), format_latency));
         let tone = if *failed > 0 { Tone::Alarm } else { Tone::Plain };
         let mean = (!latencies.is_empty()).then(|| latencies.mean() as u64);
         let mut row = vec![
@@ -343,14 +346,14 @@ fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
             format!("{:.0}/s", latencies.len() as f64 / seconds).into(),
         ];
         row.extend([0.5, 0.9, 0.99, 0.999, 1.0].map(|q| shown(quantile(latencies, q))));
-        row.extend([Cell::toned(failed.to_string(), tone), shown(mean)]);
+        row.extend([Cell::with_tone(failed.to_string(), tone), shown(mean)]);
         table.row(row);
     }
     table
 }
 
 /// Returns the command-line spelling of an enum value.
-fn name_of(value: &impl ValueEnum) -> String {
+fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -359,18 +362,18 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn measured(verified: Option<Verified>) -> Measured {
+    fn results(verified: Option<VerificationResult>) -> BenchResults {
         let mut counts = Counts::new();
-        counts.answered(Operation::Get, Duration::from_millis(1));
-        Measured { counts, unsent: 0, servers: Vec::new(), here: None, verified }
+        counts.record_success(Operation::Get, Duration::from_millis(1));
+        BenchResults { counts, unsent: 0, servers: Vec::new(), client_cpu: None, verified }
     }
 
     #[test]
-    fn it_ends_as_the_worst_that_was_found() {
+    fn exit_code_reflects_the_worst_outcome() {
         let keyspace =
             Keyspace { n: 3, r: 2, w: 2, mode: Mode::Strict as i32, ..Default::default() };
         let sloppy = Keyspace { mode: Mode::Sloppy as i32, ..keyspace.clone() };
-        let sizes = args::Sizes { least: 1, most: 1 };
+        let sizes = args::SizeRange { min: 1, max: 1 };
         let records = crate::commands::bulk::bench::records::Records { run: 0, sizes };
         let options = |r| RequestOptions {
             keyspace: String::new(),
@@ -379,24 +382,32 @@ mod tests {
             timeout: Duration::ZERO,
             records,
         };
-        let good = Verified::new(3, &[]);
-        assert_eq!(measured(Some(good)).exit(&keyspace, &options(None)), Exit::Ok);
-        let lost = Verified::new(3, &[(1, Fault::Old)]);
-        assert_eq!(measured(Some(lost)).exit(&sloppy, &options(None)), Exit::No);
-        let mut old = measured(Some(good));
-        old.counts.found(Fault::Old);
-        assert_eq!(old.exit(&keyspace, &options(None)), Exit::No);
-        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Ok, "a sloppy keyspace allows stale reads");
+        let good = VerificationResult::new(3, &[]);
+        assert_eq!(results(Some(good)).exit(&keyspace, &options(None)), Exit::Ok);
+        let lost = VerificationResult::new(3, &[(1, Fault::Stale)]);
+        assert_eq!(results(Some(lost)).exit(&sloppy, &options(None)), Exit::NegativeResult);
+        let mut old = results(Some(good));
+        old.counts.record_fault(Fault::Stale);
+        assert_eq!(old.exit(&keyspace, &options(None)), Exit::NegativeResult);
+        assert_eq!(
+            old.exit(&sloppy, &options(None)),
+            Exit::Ok,
+            "a sloppy keyspace allows stale reads"
+        );
         assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "R=1 allows stale reads");
         let linearizable = Keyspace { mode: Mode::Linearizable as i32, ..keyspace.clone() };
         for r in [None, Some(1)] {
-            assert_eq!(old.exit(&linearizable, &options(r)), Exit::No, "stale read with R={r:?}");
+            assert_eq!(
+                old.exit(&linearizable, &options(r)),
+                Exit::NegativeResult,
+                "stale read with R={r:?}"
+            );
         }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
-        old.counts.failed(Operation::Put, &failure);
+        old.counts.record_failure(Operation::Put, &failure);
         assert_eq!(old.exit(&sloppy, &options(None)), Exit::Partial);
-        let mut none = Measured { counts: Counts::new(), ..measured(None) };
-        none.counts.failed(Operation::Put, &failure);
+        let mut none = BenchResults { counts: Counts::new(), ..results(None) };
+        none.counts.record_failure(Operation::Put, &failure);
         assert_eq!(none.exit(&sloppy, &options(None)), Exit::QuorumUnmet);
     }
 

@@ -35,13 +35,13 @@ impl Rng {
     /// change with every call.
     pub(super) fn zipfian(&mut self, bound: u64) -> u64 {
         let most = bound.max(1) as f64;
-        let (from, to) = (area(1.5) - 1.0, area(most + 0.5));
-        let near = 2.0 - inverse_area(area(2.5) - height(2.0));
+        let (from, to) = (integral(1.5) - 1.0, integral(most + 0.5));
+        let near = 2.0 - inverse_integral(integral(2.5) - density(2.0));
         loop {
             let under = to + self.ratio() * (from - to);
-            let at = inverse_area(under);
+            let at = inverse_integral(under);
             let rank = at.round().clamp(1.0, most);
-            if rank - at <= near || under >= area(rank + 0.5) - height(rank) {
+            if rank - at <= near || under >= integral(rank + 0.5) - density(rank) {
                 return rank as u64 - 1;
             }
         }
@@ -49,16 +49,16 @@ impl Rng {
 }
 
 /// Returns the frequency of rank `x` relative to the first rank.
-fn height(x: f64) -> f64 {
+fn density(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }
 
 /// Returns the integral of [`density`].
-fn area(x: f64) -> f64 {
+fn integral(x: f64) -> f64 {
     ((1.0 - SKEW) * x.ln()).exp_m1() / (1.0 - SKEW)
 }
 
-fn inverse_area(area: f64) -> f64 {
+fn inverse_integral(area: f64) -> f64 {
     ((area * (1.0 - SKEW)).max(-1.0).ln_1p() / (1.0 - SKEW)).exp()
 }
 
@@ -68,7 +68,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn keys_are_chosen_as_often_as_zipfs_law_says() {
+    fn key_frequencies_follow_zipfs_law() {
         const KEYS: usize = 1000;
         const DRAWN: usize = 400_000;
         let mut rng = Rng::new(7);
@@ -79,13 +79,16 @@ mod tests {
         for ranks in [0..1, 1..2, 2..3, 3..10, 10..100, 100..KEYS] {
             let expected = ranks.clone().map(weight).sum::<f64>() / all;
             let found = f64::from(drawn[ranks.clone()].iter().sum::<u32>()) / DRAWN as f64;
-            assert!((found / expected - 1.0).abs() < 0.03, "{ranks:?}: found {found}, expected {expected}");
+            assert!(
+                (found / expected - 1.0).abs() < 0.03,
+                "{ranks:?}: found {found}, expected {expected}"
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn what_is_chosen_is_there(seed: u64, bound in 1_u64..u64::from(u32::MAX)) {
+        fn random_numbers_stay_within_bounds(seed: u64, bound in 1_u64..u64::from(u32::MAX)) {
             let mut rng = Rng::new(seed);
             prop_assert!(rng.below(bound) < bound);
             prop_assert!(rng.zipfian(bound) < bound);

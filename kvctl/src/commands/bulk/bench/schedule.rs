@@ -12,17 +12,17 @@ const STEP: Duration = Duration::from_micros(100);
 pub(super) struct Schedule {
     started: Instant,
     /// End of the warm-up. Requests due earlier are not measured.
-    counted_from: Instant,
+    measurement_start: Instant,
     until: Instant,
     /// The fixed-rate schedule. If `None`, each client sends a request as soon as its previous one
     /// completes.
-    fixed: Option<Fixed>,
+    fixed: Option<FixedRate>,
 }
 
 /// A fixed-rate schedule. A request waits if no client is free, and its latency is measured from
 /// its scheduled time. This avoids coordinated omission, in which a stalled cluster receives fewer
 /// requests and so is under-measured.
-struct Fixed {
+struct FixedRate {
     rate: u32,
     due: Arc<Semaphore>,
     taken: AtomicU64,
@@ -39,15 +39,15 @@ impl Schedule {
             let given = Arc::clone(&due);
             // Use a thread because runtime timers fire a millisecond late, which is longer than
             // many requests take.
-            std::thread::spawn(move || give_out(&given, started, until, rate));
-            Fixed { rate, due, taken: AtomicU64::new(0) }
+            std::thread::spawn(move || release_due_requests(&given, started, until, rate));
+            FixedRate { rate, due, taken: AtomicU64::new(0) }
         });
-        Self { started, counted_from, until, fixed }
+        Self { started, measurement_start: counted_from, until, fixed }
     }
 
     /// Returns the time at which measurement starts.
-    pub(super) fn counted_from(&self) -> Instant {
-        self.counted_from
+    pub(super) fn measurement_start(&self) -> Instant {
+        self.measurement_start
     }
 
     /// Waits until the next request is due and returns its scheduled time, or `None` when the run
@@ -60,10 +60,10 @@ impl Schedule {
         loop {
             fixed.due.acquire().await.ok()?.forget();
             let number = fixed.taken.fetch_add(1, Relaxed);
-            let due = self.started + at(number, fixed.rate);
+            let due = self.started + due_offset(number, fixed.rate);
             // Skip the warm-up's backlog, or a slow cluster would never reach the measured
             // requests.
-            if due >= self.counted_from || Instant::now() < self.counted_from {
+            if due >= self.measurement_start || Instant::now() < self.measurement_start {
                 return Some(due);
             }
         }
@@ -72,36 +72,36 @@ impl Schedule {
     /// Returns the number of scheduled requests that were never sent because no client was free.
     pub(super) fn unsent(&self) -> u64 {
         self.fixed.as_ref().map_or(0, |fixed| {
-            let due_by = |at: Instant| due_after(at - self.started, fixed.rate);
-            let passed = fixed.taken.load(Relaxed).max(due_by(self.counted_from));
+            let due_by = |at: Instant| count_due(at - self.started, fixed.rate);
+            let passed = fixed.taken.load(Relaxed).max(due_by(self.measurement_start));
             due_by(self.until).saturating_sub(passed)
         })
     }
 }
 
-fn give_out(due: &Semaphore, started: Instant, until: Instant, rate: u32) {
+fn release_due_requests(due: &Semaphore, started: Instant, until: Instant, rate: u32) {
     let mut given = 0;
     loop {
         let now = Instant::now();
-        let by_now = due_after(now.min(until) - started, rate);
+        let by_now = count_due(now.min(until) - started, rate);
         due.add_permits((by_now - given) as usize);
         given = by_now;
         if now >= until {
             break;
         }
-        let next = (started + at(given, rate)).saturating_duration_since(Instant::now());
+        let next = (started + due_offset(given, rate)).saturating_duration_since(Instant::now());
         std::thread::sleep(next.clamp(STEP, Duration::from_millis(100)));
     }
     due.close();
 }
 
 /// Returns the time offset at which request `number` (starting from 0) is due.
-fn at(number: u64, rate: u32) -> Duration {
+fn due_offset(number: u64, rate: u32) -> Duration {
     Duration::from_nanos((u128::from(number) * 1_000_000_000 / u128::from(rate)) as u64)
 }
 
 /// Returns the number of requests due before `time`.
-fn due_after(time: Duration, rate: u32) -> u64 {
+fn count_due(time: Duration, rate: u32) -> u64 {
     (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000) as u64
 }
 
@@ -112,20 +112,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_many_are_due_as_have_had_their_time(number in 0_u64..1 << 30, rate in 1_u32..1_000_000) {
-            let at = at(number, rate);
-            prop_assert!(due_after(at, rate) <= number);
-            prop_assert_eq!(due_after(at + Duration::from_nanos(1), rate), number + 1);
+        fn due_count_matches_due_offsets(number in 0_u64..1 << 30, rate in 1_u32..1_000_000) {
+            let at = due_offset(number, rate);
+            prop_assert!(count_due(at, rate) <= number);
+            prop_assert_eq!(count_due(at + Duration::from_nanos(1), rate), number + 1);
         }
     }
 
     #[tokio::test]
-    async fn what_is_due_while_nobody_is_free_counts_from_then_or_as_unsent() {
+    async fn delayed_request_keeps_its_due_time_or_counts_as_unsent() {
         let due = Arc::new(Semaphore::new(10));
         let started = Instant::now();
-        let fixed = Some(Fixed { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
+        let fixed = Some(FixedRate { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
         let until = started + Duration::from_millis(100);
-        let schedule = Schedule { started, counted_from: started, until, fixed };
+        let schedule = Schedule { started, measurement_start: started, until, fixed };
         assert_eq!(schedule.next().await, Some(started));
         assert_eq!(schedule.next().await, Some(started + Duration::from_millis(10)));
         due.close();
@@ -133,13 +133,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_warm_up_has_left_undone_is_passed_over() {
+    async fn warm_up_backlog_is_skipped() {
         let due = Arc::new(Semaphore::new(100));
         let counted_from = Instant::now();
         let started = counted_from - Duration::from_millis(200);
-        let fixed = Some(Fixed { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
+        let fixed = Some(FixedRate { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
         let until = counted_from + Duration::from_millis(100);
-        let schedule = Schedule { started, counted_from, until, fixed };
+        let schedule = Schedule { started, measurement_start: counted_from, until, fixed };
         assert_eq!(schedule.unsent(), 10);
         assert_eq!(schedule.next().await, Some(counted_from));
         assert_eq!(schedule.unsent(), 9);

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Maximum recordable latency. Longer latencies are clamped to it.
-const LONGEST: Duration = Duration::from_secs(3600);
+const LATENCY_MAX: Duration = Duration::from_secs(3600);
 const DIGITS: u8 = 3;
 
 /// Number of counter shards, which reduce lock contention between clients.
@@ -22,48 +22,48 @@ pub(super) struct Counts {
     latencies: [Histogram<u64>; 3],
     /// Number of failures by operation and error code.
     pub failed: BTreeMap<(Operation, &'static str), (Exit, u64)>,
-    pub old: u64,
-    pub damaged: u64,
+    pub stale: u64,
+    pub corrupt: u64,
     /// Number of gets that returned more than one value.
     pub siblings: u64,
 }
 
 impl Counts {
     pub(super) fn new() -> Self {
-        let most = LONGEST.as_micros() as u64;
+        let most = LATENCY_MAX.as_micros() as u64;
         let latencies =
             || Histogram::new_with_bounds(1, most, DIGITS).expect("the histogram bounds are valid");
         Self {
             latencies: [latencies(), latencies(), latencies()],
             failed: BTreeMap::new(),
-            old: 0,
-            damaged: 0,
+            stale: 0,
+            corrupt: 0,
             siblings: 0,
         }
     }
 
-    pub(super) fn answered(&mut self, operation: Operation, took: Duration) {
+    pub(super) fn record_success(&mut self, operation: Operation, took: Duration) {
         self.latencies[operation as usize].saturating_record(took.as_micros() as u64);
     }
 
-    pub(super) fn failed(&mut self, operation: Operation, failure: &Failure) {
+    pub(super) fn record_failure(&mut self, operation: Operation, failure: &Failure) {
         self.failed.entry((operation, failure.code())).or_insert((failure.exit, 0)).1 += 1;
     }
 
-    pub(super) fn found(&mut self, fault: Fault) {
+    pub(super) fn record_fault(&mut self, fault: Fault) {
         match fault {
-            Fault::Old => self.old += 1,
-            Fault::Damaged => self.damaged += 1,
+            Fault::Stale => self.stale += 1,
+            Fault::Corrupt => self.corrupt += 1,
         }
     }
 
     /// Returns the latency histogram, in microseconds, of one operation's successful requests.
-    pub(super) fn of(&self, operation: Operation) -> &Histogram<u64> {
+    pub(super) fn histogram(&self, operation: Operation) -> &Histogram<u64> {
         &self.latencies[operation as usize]
     }
 
     /// Returns the combined latency histogram of all operations.
-    pub(super) fn of_all(&self) -> Histogram<u64> {
+    pub(super) fn total_histogram(&self) -> Histogram<u64> {
         let [first, rest @ ..] = &self.latencies;
         rest.iter().fold(first.clone(), |mut all, more| {
             all += more;
@@ -74,8 +74,8 @@ impl Counts {
     /// Returns the number of failed requests for one operation, or for all operations if `of` is
     /// `None`.
     pub(super) fn failures(&self, of: Option<Operation>) -> u64 {
-        let wanted = self.failed.iter().filter(|((it, _), _)| of.is_none_or(|of| of == *it));
-        wanted.map(|(_, (_, count))| count).sum()
+        let matching = self.failed.iter().filter(|((it, _), _)| of.is_none_or(|of| of == *it));
+        matching.map(|(_, (_, count))| count).sum()
     }
 
     /// Moves the counts from `other` into `self`.
@@ -87,8 +87,8 @@ impl Counts {
         for (kind, (exit, count)) in std::mem::take(&mut other.failed) {
             self.failed.entry(kind).or_insert((exit, 0)).1 += count;
         }
-        self.old += std::mem::take(&mut other.old);
-        self.damaged += std::mem::take(&mut other.damaged);
+        self.stale += std::mem::take(&mut other.stale);
+        self.corrupt += std::mem::take(&mut other.corrupt);
         self.siblings += std::mem::take(&mut other.siblings);
     }
 }
@@ -128,21 +128,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_anywhere_is_told_once() {
+    fn counts_from_all_shards_are_drained_exactly_once() {
         let stats = Stats::new();
         for client in 0..20 {
-            stats.count(client, |counts| counts.answered(Operation::Get, Duration::from_millis(5)));
+            stats.count(client, |counts| {
+                counts.record_success(Operation::Get, Duration::from_millis(5))
+            });
         }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
-        stats.count(3, |counts| counts.failed(Operation::Put, &failure));
-        stats.count(4, |counts| counts.failed(Operation::Put, &failure));
+        stats.count(3, |counts| counts.record_failure(Operation::Put, &failure));
+        stats.count(4, |counts| counts.record_failure(Operation::Put, &failure));
         let mut all = Counts::new();
         let recent = stats.drain(&mut all);
-        assert_eq!((recent.of_all().len(), all.of(Operation::Get).len()), (20, 20));
+        assert_eq!((recent.total_histogram().len(), all.histogram(Operation::Get).len()), (20, 20));
         assert_eq!((all.failures(None), all.failures(Some(Operation::Get))), (2, 0));
-        stats.count(5, |counts| counts.answered(Operation::Put, Duration::from_secs(100_000)));
+        stats
+            .count(5, |counts| counts.record_success(Operation::Put, Duration::from_secs(100_000)));
         let recent = stats.drain(&mut all);
-        assert_eq!((recent.of_all().len(), all.of_all().len(), all.failures(None)), (1, 21, 2));
-        assert!(all.of_all().max() >= 3_600_000_000, "an excessive latency must be clamped to the maximum");
+        assert_eq!(
+            (recent.total_histogram().len(), all.total_histogram().len(), all.failures(None)),
+            (1, 21, 2)
+        );
+        assert!(
+            all.total_histogram().max() >= 3_600_000_000,
+            "an excessive latency must be clamped to the maximum"
+        );
     }
 }

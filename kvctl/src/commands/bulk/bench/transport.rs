@@ -61,14 +61,14 @@ impl Transport {
                     explain: false,
                     ..Default::default()
                 };
-                let reply = called(options, "get", client, request).await?;
+                let reply = call_grpc(options, "get", client, request).await?;
                 let values = reply.siblings.into_iter().map(|sibling| sibling.value);
                 Ok(StoredValues { values: values.collect(), context: reply.context })
             }
             Self::Http(connection) => {
                 let path = options.path(&key, "r", options.r);
-                let answer = connection.ask(Method::GET, &path, &[], Bytes::new());
-                held(answered(options, answer).await?)
+                let answer = connection.send(Method::GET, &path, &[], Bytes::new());
+                parse_stored_values(await_http(options, answer).await?)
             }
         }
     }
@@ -92,17 +92,17 @@ impl Transport {
                     timeout_ms: server_ms(options.timeout),
                     replace: context.is_none(),
                     context: context.unwrap_or_default(),
-                    request_id: options.records.name(number, put),
+                    request_id: options.records.request_id(number, put),
                     ..Default::default()
                 };
-                called(options, "put", client, request).await.map(drop)
+                call_grpc(options, "put", client, request).await.map(drop)
             }
             Self::Http(connection) => {
                 let context = context.map(|context| context::to_text(&context));
                 let header = context.as_deref().map(|context| (CONTEXT, context));
                 let (path, headers) = (options.path(&key, "w", options.w), header.as_slice());
-                let answer = connection.ask(Method::PUT, &path, headers, value);
-                done(&answered(options, answer).await?)
+                let answer = connection.send(Method::PUT, &path, headers, value);
+                check_success(&await_http(options, answer).await?)
             }
         }
     }
@@ -122,12 +122,12 @@ impl Transport {
                     replace: true,
                     ..Default::default()
                 };
-                called(options, "delete", client, request).await.map(drop)
+                call_grpc(options, "delete", client, request).await.map(drop)
             }
             Self::Http(connection) => {
                 let path = options.path(&key, "w", None);
-                let answer = connection.ask(Method::DELETE, &path, &[], Bytes::new());
-                done(&answered(options, answer).await?)
+                let answer = connection.send(Method::DELETE, &path, &[], Bytes::new());
+                check_success(&await_http(options, answer).await?)
             }
         }
     }
@@ -136,56 +136,54 @@ impl Transport {
 impl RequestOptions {
     /// Builds the HTTP path for a key. Benchmark keys never need escaping.
     fn path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
-        let keyspace: String = self.keyspace.bytes().map(escaped).collect();
+        let keyspace: String = self.keyspace.bytes().map(percent_encode).collect();
         let (key, timeout_ms) = (String::from_utf8_lossy(key), server_ms(self.timeout));
         let count = count.map(|count| format!("&{quorum}={count}")).unwrap_or_default();
         format!("/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}")
     }
 }
 
-fn escaped(byte: u8) -> String {
+fn percent_encode(byte: u8) -> String {
     match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => (byte as char).to_string(),
         _ => format!("%{byte:02X}"),
     }
 }
 
-async fn called<R: Rpc>(
+async fn call_grpc<R: Rpc>(
     options: &RequestOptions,
-    doing: &str,
+    action: &str,
     client: &Client,
     request: R,
 ) -> Result<R::Reply, Failure> {
     let call = client.call(request, Some(options.timeout));
     let answer = tokio::time::timeout(options.timeout, call).await;
     let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-    answer.map_err(|status| Failure::of_status(&status, doing))
+    answer.map_err(|status| Failure::from_status(&status, action))
 }
 
-async fn answered(
+async fn await_http(
     options: &RequestOptions,
-    call: impl Future<Output = Result<http::Answer, String>>,
-) -> Result<http::Answer, Failure> {
+    call: impl Future<Output = Result<http::HttpResponse, String>>,
+) -> Result<http::HttpResponse, Failure> {
     match tokio::time::timeout(options.timeout, call).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(why)) => Err(lost(&why)),
-        Err(_) => {
-            Err(Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "request timed out"))
-        }
+        Ok(Err(why)) => Err(connection_lost(&why)),
+        Err(_) => Err(Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "request timed out")),
     }
 }
 
 /// Returns the error for a lost connection.
-pub(super) fn lost(why: &str) -> Failure {
+pub(super) fn connection_lost(why: &str) -> Failure {
     Failure::new(Exit::Unreachable, "CONNECTION_LOST", "the connection was lost").why(why)
 }
 
-fn held(answer: http::Answer) -> Result<StoredValues, Failure> {
+fn parse_stored_values(answer: http::HttpResponse) -> Result<StoredValues, Failure> {
     let context = answer.headers.get(CONTEXT).and_then(|context| context.to_str().ok());
     let context = context.and_then(context::from_text).unwrap_or_default();
     let values = match answer.status {
         StatusCode::OK => vec![answer.body],
-        StatusCode::NOT_FOUND if code(&answer) == "NOT_FOUND" => Vec::new(),
+        StatusCode::NOT_FOUND if error_code(&answer) == "NOT_FOUND" => Vec::new(),
         StatusCode::CONFLICT => {
             let found: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
             let values = found["values"].as_array().into_iter().flatten();
@@ -193,24 +191,26 @@ fn held(answer: http::Answer) -> Result<StoredValues, Failure> {
                 values.map(|it| from_base64(it["value_b64"].as_str().unwrap_or_default()));
             decoded.map(|value| value.map(Bytes::from)).collect::<Result<_, _>>()?
         }
-        _ => return Err(refused(&answer)),
+        _ => return Err(http_failure(&answer)),
     };
     Ok(StoredValues { values, context })
 }
 
-fn done(answer: &http::Answer) -> Result<(), Failure> {
-    if answer.status.is_success() { Ok(()) } else { Err(refused(answer)) }
+fn check_success(answer: &http::HttpResponse) -> Result<(), Failure> {
+    if answer.status.is_success() { Ok(()) } else { Err(http_failure(answer)) }
 }
 
-fn refused(answer: &http::Answer) -> Failure {
-    let found = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", code(answer)));
+fn http_failure(answer: &http::HttpResponse) -> Failure {
+    let found = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", error_code(answer)));
     match found {
-        Some(found) => Failure::new(Exit::of_code(found), code_name(found), "the request was rejected"),
+        Some(found) => {
+            Failure::new(Exit::from_code(found), code_name(found), "the request was rejected")
+        }
         None => Failure::new(Exit::Internal, "INTERNAL", format!("HTTP {}", answer.status)),
     }
 }
 
-fn code(answer: &http::Answer) -> String {
+fn error_code(answer: &http::HttpResponse) -> String {
     let found: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     found["code"].as_str().unwrap_or_default().to_owned()
 }
@@ -220,9 +220,9 @@ mod tests {
     use super::*;
     use hyper::HeaderMap;
 
-    fn answer(status: u16, body: &'static str) -> http::Answer {
+    fn http_response(status: u16, body: &'static str) -> http::HttpResponse {
         let status = StatusCode::from_u16(status).unwrap();
-        http::Answer {
+        http::HttpResponse {
             status,
             headers: HeaderMap::new(),
             body: Bytes::from_static(body.as_bytes()),
@@ -230,18 +230,18 @@ mod tests {
     }
 
     #[test]
-    fn http_says_the_same_in_other_words() {
-        let values = |answer| held(answer).map(|held| held.values);
-        assert_eq!(values(answer(200, "x")).unwrap(), ["x"]);
-        assert!(values(answer(404, r#"{"code":"NOT_FOUND"}"#)).unwrap().is_empty());
+    fn http_responses_map_to_the_same_results_as_grpc() {
+        let values = |answer| parse_stored_values(answer).map(|held| held.values);
+        assert_eq!(values(http_response(200, "x")).unwrap(), ["x"]);
+        assert!(values(http_response(404, r#"{"code":"NOT_FOUND"}"#)).unwrap().is_empty());
         let several =
             r#"{"code":"SEVERAL_VALUES","values":[{"value_b64":"YQ=="},{"value_b64":"Yg=="}]}"#;
-        assert_eq!(values(answer(409, several)).unwrap(), ["a", "b"]);
-        let unknown = values(answer(404, r#"{"code":"KEYSPACE_UNKNOWN"}"#)).unwrap_err();
+        assert_eq!(values(http_response(409, several)).unwrap(), ["a", "b"]);
+        let unknown = values(http_response(404, r#"{"code":"KEYSPACE_UNKNOWN"}"#)).unwrap_err();
         assert_eq!((unknown.code(), unknown.exit), ("KEYSPACE_UNKNOWN", Exit::NotFound));
-        let unmet = done(&answer(503, r#"{"code":"QUORUM_UNMET"}"#)).unwrap_err();
+        let unmet = check_success(&http_response(503, r#"{"code":"QUORUM_UNMET"}"#)).unwrap_err();
         assert_eq!((unmet.code(), unmet.exit), ("QUORUM_UNMET", Exit::QuorumUnmet));
-        assert_eq!(done(&answer(500, "oops")).unwrap_err().code(), "INTERNAL");
-        assert!(done(&answer(204, "")).is_ok());
+        assert_eq!(check_success(&http_response(500, "oops")).unwrap_err().code(), "INTERNAL");
+        assert!(check_success(&http_response(204, "")).is_ok());
     }
 }

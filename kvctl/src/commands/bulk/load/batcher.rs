@@ -4,9 +4,9 @@
 use super::expiry::Expiry;
 use super::target::Target;
 use crate::args::WriteQuorum;
-use crate::commands::data::put::strict;
+use crate::commands::data::put::strict_override;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -28,17 +28,17 @@ const CALLS_MAX: usize = 4;
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// A request waiting to be batched, and the channel for its response.
-type Waiting<Q, A> = (Q, oneshot::Sender<A>);
+type PendingRequest<Q, A> = (Q, oneshot::Sender<A>);
 
 /// A handle for submitting gets and puts to be batched.
 pub(super) struct Batcher {
-    gets: mpsc::UnboundedSender<Waiting<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedSender<Waiting<(PutRequest, Expiry), PutOutcome>>,
+    gets: mpsc::UnboundedSender<PendingRequest<Bytes, GetOutcome>>,
+    puts: mpsc::UnboundedSender<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
 }
 
 /// The result of offering a put to a batch.
 #[allow(clippy::large_enum_variant, reason = "almost every put ends as `Done`")]
-pub(super) enum Batched {
+pub(super) enum BatchOutcome {
     Done(put_outcome::Outcome),
     /// The caller must send the put individually.
     NotSent,
@@ -48,41 +48,41 @@ pub(super) enum Batched {
 }
 
 /// The queued requests, which [`BatchQueue::send`] sends.
-pub(super) struct Asked {
-    gets: mpsc::UnboundedReceiver<Waiting<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedReceiver<Waiting<(PutRequest, Expiry), PutOutcome>>,
+pub(super) struct BatchQueue {
+    gets: mpsc::UnboundedReceiver<PendingRequest<Bytes, GetOutcome>>,
+    puts: mpsc::UnboundedReceiver<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
 }
 
 impl Batcher {
-    pub(super) fn new() -> (Self, Asked) {
-        let ((gets, asked_gets), (puts, asked_puts)) =
+    pub(super) fn new() -> (Self, BatchQueue) {
+        let ((gets, queued_gets), (puts, queued_puts)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        (Self { gets, puts }, Asked { gets: asked_gets, puts: asked_puts })
+        (Self { gets, puts }, BatchQueue { gets: queued_gets, puts: queued_puts })
     }
 
     /// Reads a key as part of a batch. Returns `None` if the caller must read it individually.
     pub(super) async fn get(&self, key: &Bytes) -> Option<GetOutcome> {
-        let (tell, answer) = oneshot::channel();
-        self.gets.send((key.clone(), tell)).ok()?;
-        let outcome = answer.await.ok()?;
+        let (responder, response) = oneshot::channel();
+        self.gets.send((key.clone(), responder)).ok()?;
+        let outcome = response.await.ok()?;
         matches!(outcome.outcome, Some(get_outcome::Outcome::Found(_))).then_some(outcome)
     }
 
     /// Sends a put as part of a batch, if possible.
-    pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> Batched {
+    pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> BatchOutcome {
         if put.value.len() > VALUE_BYTES_MAX {
-            return Batched::NotSent;
+            return BatchOutcome::NotSent;
         }
-        let (tell, answer) = oneshot::channel();
-        if self.puts.send(((put, expiry), tell)).is_err() {
-            return Batched::NotSent;
+        let (responder, response) = oneshot::channel();
+        if self.puts.send(((put, expiry), responder)).is_err() {
+            return BatchOutcome::NotSent;
         }
-        let outcome = answer.await.ok().and_then(|answer| answer.outcome);
-        outcome.map_or(Batched::Unknown, Batched::Done)
+        let outcome = response.await.ok().and_then(|response| response.outcome);
+        outcome.map_or(BatchOutcome::Unknown, BatchOutcome::Done)
     }
 }
 
-impl Asked {
+impl BatchQueue {
     /// Sends queued requests until the [`Batcher`] is dropped. A get waits for `r` replicas.
     pub(super) async fn send(
         self,
@@ -91,9 +91,9 @@ impl Asked {
         target: &Target,
         r: u32,
     ) {
-        let gets = gather(self.gets, |keys: Vec<Bytes>| async move {
+        let gets = run_batches(self.gets, |keys: Vec<Bytes>| async move {
             let reply = connection
-                .call("get many keys", Kind::Read, |budget| GetManyRequest {
+                .call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
                     keyspace: settings.keyspace.clone(),
                     keys: keys.clone(),
                     r: Some(r),
@@ -102,10 +102,10 @@ impl Asked {
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()
         });
-        let puts = gather(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
+        let puts = run_batches(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
             let was_sent = AtomicBool::new(false);
             let reply = connection
-                .call("put many keys", Kind::Write, |budget| {
+                .call("put many keys", RetryPolicy::Write, |budget| {
                     let retry = was_sent.swap(true, Ordering::Relaxed);
                     // The TTL is computed per attempt, so that waiting does not extend the expiry.
                     let put = |(put, expiry): &(PutRequest, Expiry)| PutRequest {
@@ -124,7 +124,7 @@ impl Asked {
 }
 
 /// Builds a put request for a batch.
-pub(super) fn request(
+pub(super) fn put_request(
     settings: &Settings,
     key: &Bytes,
     (value, context, request_id): (Bytes, Bytes, Bytes),
@@ -139,42 +139,42 @@ pub(super) fn request(
         request_id,
         only_if: only_if.into(),
         w: quorum.w,
-        strict: strict(quorum),
+        strict: strict_override(quorum),
         ..PutRequest::default()
     }
 }
 
 /// Sends requests in batches and distributes the responses. A caller without a response sees its
 /// channel close.
-async fn gather<Q, A, F>(
-    mut asked: mpsc::UnboundedReceiver<Waiting<Q, A>>,
+async fn run_batches<Q, A, F>(
+    mut queue: mpsc::UnboundedReceiver<PendingRequest<Q, A>>,
     send: impl Fn(Vec<Q>) -> F,
 ) where
     F: Future<Output = Vec<A>>,
 {
-    let (mut under_way, mut waiting) = (FuturesUnordered::new(), Vec::new());
+    let (mut in_flight, mut waiting) = (FuturesUnordered::new(), Vec::new());
     loop {
         tokio::select! {
             biased;
-            Some(()) = under_way.next() => {}
-            count = asked.recv_many(&mut waiting, KEYS_MAX), if under_way.len() < CALLS_MAX => {
+            Some(()) = in_flight.next() => {}
+            count = queue.recv_many(&mut waiting, KEYS_MAX), if in_flight.len() < CALLS_MAX => {
                 if count == 0 {
                     break;
                 }
                 // Yield so that tasks about to submit a request can join this batch.
                 tokio::task::yield_now().await;
-                while waiting.len() < KEYS_MAX && let Ok(next) = asked.try_recv() {
+                while waiting.len() < KEYS_MAX && let Ok(next) = queue.try_recv() {
                     waiting.push(next);
                 }
-                let (questions, callers): (Vec<Q>, Vec<_>) = waiting.drain(..).unzip();
-                let answers = send(questions);
-                under_way.push(async move {
-                    for (caller, answer) in callers.into_iter().zip(answers.await) {
-                        let _ = caller.send(answer); // the caller may have been cancelled
+                let (requests, callers): (Vec<Q>, Vec<_>) = waiting.drain(..).unzip();
+                let responses = send(requests);
+                in_flight.push(async move {
+                    for (caller, response) in callers.into_iter().zip(responses.await) {
+                        let _ = caller.send(response); // the caller may have been cancelled
                     }
                 });
             }
         }
     }
-    while under_way.next().await.is_some() {}
+    while in_flight.next().await.is_some() {}
 }

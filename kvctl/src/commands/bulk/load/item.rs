@@ -17,11 +17,11 @@ pub(crate) struct Item {
     pub key: Bytes,
     pub values: Values,
     /// Whether these are all of the key's values. An adjacent unreadable line may contain another.
-    pub is_all: bool,
+    pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<Bytes>,
     /// The item's position in the source, for error reports.
-    pub place: Place,
+    pub position: SourcePosition,
     pub source_bytes: u64,
     /// Names of JSON fields that `load` does not use.
     pub unknown_fields: Vec<String>,
@@ -29,9 +29,9 @@ pub(crate) struct Item {
 
 #[derive(Debug)]
 pub(crate) enum Values {
-    Here(Vec<Value>),
+    InMemory(Vec<Value>),
     File(TreeFile),
-    Bad(Failure),
+    Invalid(Failure),
 }
 
 /// One value of a key. Siblings expire independently of each other.
@@ -48,7 +48,7 @@ impl From<Bytes> for Value {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Place {
+pub(crate) enum SourcePosition {
     Line(u64),
     File(PathBuf),
 }
@@ -64,7 +64,7 @@ pub(super) struct Columns {
 impl Columns {
     /// Validates the column names. Empty names are rejected, because spreadsheets export unnamed
     /// columns and an unset shell variable expands to an empty string.
-    pub(super) fn named(key: String, value: Option<String>) -> Result<Self, Failure> {
+    pub(super) fn new(key: String, value: Option<String>) -> Result<Self, Failure> {
         let is_empty = |name: &String| name.trim().is_empty();
         if is_empty(&key) || value.as_ref().is_some_and(is_empty) {
             return Err(Failure::usage("empty column name")

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 
 /// The source text of one object, or the malformed text in its place.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct ObjectText {
     pub text: Vec<u8>,
     /// The 1-based line on which the text starts.
     pub line: u64,
@@ -13,7 +13,7 @@ pub(super) struct Piece {
 
 /// A reader that yields the objects of a source in order. Malformed input invalidates only the line
 /// it ends on, or its array element.
-pub(super) struct Objects<R> {
+pub(super) struct ObjectReader<R> {
     source: R,
     /// The current line number.
     pub line: u64,
@@ -26,22 +26,22 @@ pub(super) struct Objects<R> {
 
 /// The way in which an object's text ends.
 #[derive(PartialEq, Eq)]
-enum End {
-    Whole,
+enum ObjectEnd {
+    Complete,
     /// The line continues with invalid text.
-    Damaged,
+    Malformed,
     /// The object is truncated by the start of the next object or the end of the input.
-    CutOff,
+    Truncated,
 }
 
-impl<R: BufRead> Objects<R> {
+impl<R: BufRead> ObjectReader<R> {
     pub(super) fn new(source: R) -> Self {
         Self { source, line: 1, is_at_line_start: true, is_array: None, open_array: None }
     }
 
     /// Returns the next object, or `None` at the end of the input.
-    pub(super) fn next(&mut self) -> io::Result<Option<Piece>> {
-        let Some(first) = self.separators()? else {
+    pub(super) fn next(&mut self) -> io::Result<Option<ObjectText>> {
+        let Some(first) = self.skip_separators()? else {
             return match self.open_array {
                 None => Ok(None),
                 Some(line) => Err(io::Error::other(format!(
@@ -49,22 +49,24 @@ impl<R: BufRead> Objects<R> {
                 ))),
             };
         };
-        let mut piece = Piece { text: Vec::new(), line: self.line };
+        let mut piece = ObjectText { text: Vec::new(), line: self.line };
         let end = match first {
-            b'{' => self.object(&mut piece.text)?,
-            _ => End::Damaged,
+            b'{' => self.read_object(&mut piece.text)?,
+            _ => ObjectEnd::Malformed,
         };
-        if end == End::Damaged || (end == End::Whole && !self.may_end_here()?) {
+        if end == ObjectEnd::Malformed
+            || (end == ObjectEnd::Complete && !self.has_valid_terminator()?)
+        {
             match self.is_array {
-                Some(true) => self.rest_of_element(&mut piece.text)?,
-                _ => self.rest_of_line(&mut piece.text)?,
+                Some(true) => self.read_rest_of_element(&mut piece.text)?,
+                _ => self.read_rest_of_line(&mut piece.text)?,
             }
         }
         Ok(Some(piece))
     }
 
     /// Skips the separators between objects and returns the next byte.
-    fn separators(&mut self) -> io::Result<Option<u8>> {
+    fn skip_separators(&mut self) -> io::Result<Option<u8>> {
         loop {
             let Some(byte) = self.peek()? else { return Ok(None) };
             match byte {
@@ -81,34 +83,34 @@ impl<R: BufRead> Objects<R> {
             if self.open_array.is_some() {
                 self.is_array = Some(true);
             }
-            self.pass(byte);
+            self.skip(byte);
         }
     }
 
-    fn object(&mut self, text: &mut Vec<u8>) -> io::Result<End> {
+    fn read_object(&mut self, text: &mut Vec<u8>) -> io::Result<ObjectEnd> {
         let mut depth = 0_u32;
         loop {
-            let Some(byte) = self.peek()? else { return Ok(End::CutOff) };
+            let Some(byte) = self.peek()? else { return Ok(ObjectEnd::Truncated) };
             // A truncated object must not swallow the objects after it.
             let is_next = byte == b'{' && depth > 0 && self.is_at_line_start;
             if is_next && self.is_array == Some(false) {
-                return Ok(End::CutOff);
+                return Ok(ObjectEnd::Truncated);
             }
             self.take(byte, text)?;
             match byte {
                 b'{' => depth += 1,
                 b'}' => depth -= 1,
-                b'"' if !self.string(text)? => return Ok(End::Damaged),
+                b'"' if !self.read_string(text)? => return Ok(ObjectEnd::Malformed),
                 _ => {}
             }
             if depth == 0 {
-                return Ok(End::Whole);
+                return Ok(ObjectEnd::Complete);
             }
         }
     }
 
     /// Reads to the end of a string. Returns false if the line ends first.
-    fn string(&mut self, text: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_string(&mut self, text: &mut Vec<u8>) -> io::Result<bool> {
         loop {
             let bytes = self.source.fill_buf()?;
             let end = bytes.iter().position(|byte| matches!(byte, b'"' | b'\\' | b'\n'));
@@ -119,7 +121,7 @@ impl<R: BufRead> Objects<R> {
             self.source.consume(plain);
             match last {
                 None if at_end => return Ok(false),
-                None => bounded(text)?,
+                None => check_length(text)?,
                 Some(b'\n') => return Ok(false),
                 Some(byte) => {
                     self.take(byte, text)?;
@@ -138,25 +140,25 @@ impl<R: BufRead> Objects<R> {
 
     /// Returns whether the text after an object is valid: the end of the line, another object or,
     /// in an array, any next element.
-    fn may_end_here(&mut self) -> io::Result<bool> {
+    fn has_valid_terminator(&mut self) -> io::Result<bool> {
         loop {
             match self.peek()? {
                 None | Some(b'\n' | b'{') => return Ok(true),
                 Some(b',') if self.is_array == Some(true) => return Ok(true),
                 Some(b']') => return Ok(self.is_array == Some(true)),
-                Some(blank @ (b' ' | b'\t' | b'\r' | b',')) => self.pass(blank),
+                Some(blank @ (b' ' | b'\t' | b'\r' | b',')) => self.skip(blank),
                 Some(_) => return Ok(false),
             }
         }
     }
 
-    fn rest_of_element(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
+    fn read_rest_of_element(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
         loop {
             match self.peek()? {
                 None | Some(b',' | b']' | b'\n') => return Ok(()),
                 Some(byte) => {
                     self.take(byte, text)?;
-                    if byte == b'"' && !self.string(text)? {
+                    if byte == b'"' && !self.read_string(text)? {
                         return Ok(());
                     }
                 }
@@ -164,14 +166,14 @@ impl<R: BufRead> Objects<R> {
         }
     }
 
-    fn rest_of_line(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
-        let room = (TEXT_BYTES_MAX + 1).saturating_sub(text.len()) as u64;
-        (&mut self.source).take(room).read_until(b'\n', text)?;
+    fn read_rest_of_line(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
+        let remaining = (TEXT_BYTES_MAX + 1).saturating_sub(text.len()) as u64;
+        (&mut self.source).take(remaining).read_until(b'\n', text)?;
         if text.ends_with(b"\n") {
             self.line += 1;
             self.is_at_line_start = true;
         }
-        bounded(text)
+        check_length(text)
     }
 
     fn peek(&mut self) -> io::Result<Option<u8>> {
@@ -180,11 +182,11 @@ impl<R: BufRead> Objects<R> {
 
     fn take(&mut self, byte: u8, text: &mut Vec<u8>) -> io::Result<()> {
         text.push(byte);
-        self.pass(byte);
-        bounded(text)
+        self.skip(byte);
+        check_length(text)
     }
 
-    fn pass(&mut self, byte: u8) {
+    fn skip(&mut self, byte: u8) {
         self.source.consume(1);
         self.is_at_line_start = byte == b'\n';
         self.line += u64::from(self.is_at_line_start);
@@ -192,7 +194,7 @@ impl<R: BufRead> Objects<R> {
 }
 
 /// Fails if the text is longer than any valid value, which means that the object is not terminated.
-fn bounded(text: &[u8]) -> io::Result<()> {
+fn check_length(text: &[u8]) -> io::Result<()> {
     match text.len() {
         0..=TEXT_BYTES_MAX => Ok(()),
         _ => Err(io::Error::other("the object that starts here exceeds the maximum value size")),
@@ -207,8 +209,8 @@ mod tests {
     use std::io::BufReader;
 
     /// Splits `text` using a small buffer, so that buffer boundaries fall at every position.
-    fn pieces(text: &str, at_a_time: usize) -> io::Result<Vec<(String, u64)>> {
-        let mut objects = Objects::new(BufReader::with_capacity(at_a_time, text.as_bytes()));
+    fn split_objects(text: &str, buffer_size: usize) -> io::Result<Vec<(String, u64)>> {
+        let mut objects = ObjectReader::new(BufReader::with_capacity(buffer_size, text.as_bytes()));
         let mut pieces = Vec::new();
         while let Some(piece) = objects.next()? {
             pieces.push((String::from_utf8(piece.text).unwrap(), piece.line));
@@ -225,9 +227,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn objects_are_found_however_they_are_laid_out(
+        fn objects_are_found_in_any_layout(
             objects in objects(),
-            at_a_time in 1_usize..20,
+            buffer_size in 1_usize..20,
         ) {
             let lines = |of: fn(&Value) -> serde_json::Result<String>, between: &str| {
                 let texts: Vec<String> = objects.iter().map(|value| of(value).unwrap()).collect();
@@ -242,7 +244,7 @@ mod tests {
                 serde_json::to_string_pretty(&objects).unwrap(),
                 format!("\n[{}\n]\n", lines(serde_json::to_string, "\n,")),
             ] {
-                let found = pieces(&text, at_a_time).unwrap();
+                let found = split_objects(&text, buffer_size).unwrap();
                 let parsed: Vec<Value> =
                     found.iter().map(|(text, _)| serde_json::from_str(text).unwrap()).collect();
                 prop_assert_eq!(&parsed, &objects, "{}", text);
@@ -254,16 +256,16 @@ mod tests {
         }
 
         #[test]
-        fn whatever_the_text_is_it_is_cut_or_refused(
+        fn arbitrary_input_never_panics(
             text in "[{}\\[\\]\"\\\\,:a\n]{0,40}",
-            at_a_time in 1_usize..9,
+            buffer_size in 1_usize..9,
         ) {
-            let _ = pieces(&text, at_a_time);
+            let _ = split_objects(&text, buffer_size);
         }
     }
 
     #[test]
-    fn damage_spoils_its_line_and_no_more() {
+    fn malformed_input_affects_only_its_line() {
         let good = r#"{"key":"a","value":"}{"}"#;
         for damaged in [
             "nonsense",
@@ -274,7 +276,7 @@ mod tests {
             r#"["a","b"]"#,
             r#"{"key":"a\"#,
         ] {
-            let found = pieces(&format!("{good}\n{damaged}\n{good}\n"), 7).unwrap();
+            let found = split_objects(&format!("{good}\n{damaged}\n{good}\n"), 7).unwrap();
             let last = found.last().unwrap();
             assert_eq!((found[0].0.as_str(), found[0].1), (good, 1), "{damaged}");
             assert_eq!((last.0.as_str(), last.1), (good, 3), "{damaged}");
@@ -286,21 +288,21 @@ mod tests {
     }
 
     #[test]
-    fn in_an_array_damage_spoils_its_element_and_no_more() {
+    fn malformed_array_element_affects_only_itself() {
         for damaged in ["null", "5", "\"a, b]\"", "\"a\\\"]\"", "{}x"] {
             let text = format!(r#"[{{"key":"a"}}, {damaged} ,{{"key":"b"}},{damaged}]"#);
-            let found = pieces(&text, 7).unwrap();
+            let found = split_objects(&text, 7).unwrap();
             let found: Vec<&str> = found.iter().map(|(text, _)| text.trim()).collect();
             assert_eq!(found, [r#"{"key":"a"}"#, damaged, r#"{"key":"b"}"#, damaged]);
         }
     }
 
     #[test]
-    fn an_array_that_was_cut_off_is_not_taken_for_whole() {
-        assert_eq!(pieces("[]", 9).unwrap(), []);
-        assert_eq!(pieces("[{}]\n[{}]", 9).unwrap().len(), 2);
+    fn truncated_array_is_an_error() {
+        assert_eq!(split_objects("[]", 9).unwrap(), []);
+        assert_eq!(split_objects("[{}]\n[{}]", 9).unwrap().len(), 2);
         for cut in ["[", "[{},", "\n[{}\n"] {
-            assert!(pieces(cut, 9).unwrap_err().to_string().contains("truncated"), "{cut}");
+            assert!(split_objects(cut, 9).unwrap_err().to_string().contains("truncated"), "{cut}");
         }
     }
 }

@@ -11,11 +11,11 @@ use sha2::{Digest, Sha256};
 
 /// The action to take for a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Todo {
+pub(super) enum KeyAction {
     /// The key has values that must be left unchanged.
     Skip,
     /// The key already matches the source.
-    Nothing,
+    UpToDate,
     /// The key would need several values, but the keyspace holds only one per key.
     NeedsSiblings,
     /// The key would gain an integer alongside an existing integer that is not in the source.
@@ -31,7 +31,7 @@ pub(super) struct Put {
     pub expiry: Expiry,
     pub context: Bytes,
     /// The context to retry with if the key cannot take another sibling.
-    pub instead: Option<Bytes>,
+    pub fallback_context: Option<Bytes>,
     /// A 16-byte ID derived from the put's contents. A repeated load produces the same ID, so the
     /// put is deduplicated even if the first attempt is still in flight.
     pub request_id: Bytes,
@@ -39,11 +39,11 @@ pub(super) struct Put {
 
 /// The desired state of a key, with its values sorted. Equal values count separately, because they
 /// may be different nodes' parts of a counter.
-pub(super) struct Wanted<'a> {
+pub(super) struct DesiredState<'a> {
     pub key: &'a [u8],
     pub values: &'a [Value],
     /// Whether the key must end up with no other values.
-    pub is_all: bool,
+    pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<&'a Bytes>,
     /// The cluster's time, in Unix milliseconds.
@@ -56,71 +56,77 @@ pub(super) struct Wanted<'a> {
 
 /// Compares a key's stored values with the desired ones and returns the action to take. `proven`
 /// means that the stored values are on as many replicas as a put would require.
-pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wanted<'_>) -> Todo {
+pub(super) fn plan_key(
+    policy: OnConflict,
+    found: &GetReply,
+    proven: bool,
+    desired: &DesiredState<'_>,
+) -> KeyAction {
     let stored_expiry = |sibling: &Sibling| Expiry::from_timestamp(sibling.expires_at_ms);
     // Sort like the desired values, so that equal values pair up by expiry.
-    let mut there: Vec<&Sibling> = found.siblings.iter().collect();
-    there.sort_by_key(|sibling| stored_expiry(sibling));
+    let mut existing: Vec<&Sibling> = found.siblings.iter().collect();
+    existing.sort_by_key(|sibling| stored_expiry(sibling));
     // An interrupted load leaves some of the desired values and no others.
-    let others = there.iter().any(|it| wanted.values.iter().all(|value| value.bytes != it.value));
+    let others =
+        existing.iter().any(|it| desired.values.iter().all(|value| value.bytes != it.value));
     // Equal parts of a counter each count, so they are matched one to one.
-    let has_other_part = there.iter().any(|it| {
-        let stored = there.iter().filter(|other| other.value == it.value).count();
-        let loaded = wanted.values.iter().filter(|value| value.bytes == it.value).count();
+    let has_other_part = existing.iter().any(|it| {
+        let stored = existing.iter().filter(|other| other.value == it.value).count();
+        let loaded = desired.values.iter().filter(|value| value.bytes == it.value).count();
         stored > loaded && counter::may_be_part(it)
     });
     let held = |at: usize| {
-        let mut equal = there.iter().filter(|sibling| sibling.value == wanted.values[at].bytes);
-        equal.nth(wanted.equal_before(at)).copied()
+        let mut equal = existing.iter().filter(|sibling| sibling.value == desired.values[at].bytes);
+        equal.nth(desired.count_equal_before(at)).copied()
     };
-    let keeps = match how {
+    let keeps = match policy {
         OnConflict::Replace => false,
         // A value edited in a dump replaces the dumped value instead of becoming its sibling.
-        OnConflict::Sibling => wanted.context != Some(&found.context),
+        OnConflict::Sibling => desired.context != Some(&found.context),
         OnConflict::Skip => true,
     };
     let needs_new_expiry = |at: usize, stored: &Sibling| {
-        let (expiry, stored) = (wanted.values[at].expiry, stored_expiry(stored));
-        match how {
+        let (expiry, stored) = (desired.values[at].expiry, stored_expiry(stored));
+        match policy {
             OnConflict::Skip => false,
             // As two siblings, the value would last until the later expiry.
-            _ if keeps => expiry.outlives(stored, wanted.now_ms),
+            _ if keeps => expiry.outlives(stored, desired.now_ms),
             _ => !expiry.matches(stored),
         }
     };
     let is_current = |at: usize| held(at).is_some_and(|stored| !needs_new_expiry(at, stored));
-    let same = there.len() == wanted.values.len() && (0..there.len()).all(is_current);
+    let same = existing.len() == desired.values.len() && (0..existing.len()).all(is_current);
     // Only an increment creates a typed counter, so an interrupted load cannot have left it.
-    let is_counting = has_other_part || there.iter().any(|it| it.is_counter);
-    if how == OnConflict::Skip && (others || is_counting || same && proven) {
-        return Todo::Skip;
+    let is_counting = has_other_part || existing.iter().any(|it| it.is_counter);
+    if policy == OnConflict::Skip && (others || is_counting || same && proven) {
+        return KeyAction::Skip;
     }
     if same && proven {
-        return Todo::Nothing;
+        return KeyAction::UpToDate;
     }
-    let adds = (keeps || !wanted.is_all) && !there.is_empty();
-    if !wanted.keeps_siblings && (wanted.values.len() > 1 || adds && others) {
-        return Todo::NeedsSiblings;
+    let adds = (keeps || !desired.is_complete) && !existing.is_empty();
+    if !desired.keeps_siblings && (desired.values.len() > 1 || adds && others) {
+        return KeyAction::NeedsSiblings;
     }
     let is_new_part =
-        |at: usize| held(at).is_none() && counter::integer(&wanted.values[at].bytes).is_some();
-    let adds_part = adds && (0..wanted.values.len()).any(is_new_part);
-    if wanted.protects_counters && adds_part && has_other_part {
-        return Todo::InflatesCounter;
+        |at: usize| held(at).is_none() && counter::integer(&desired.values[at].bytes).is_some();
+    let adds_part = adds && (0..desired.values.len()).any(is_new_part);
+    if desired.protects_counters && adds_part && has_other_part {
+        return KeyAction::InflatesCounter;
     }
     let put = |at: usize, context: &Bytes, seen: &Bytes| Put {
-        value: wanted.values[at].bytes.clone(),
-        expiry: wanted.values[at].expiry,
+        value: desired.values[at].bytes.clone(),
+        expiry: desired.values[at].expiry,
         context: context.clone(),
-        instead: None,
-        request_id: wanted.name(at, seen),
+        fallback_context: None,
+        request_id: desired.request_id(at, seen),
     };
     let blind = Bytes::new();
     if adds {
-        let puts = (0..wanted.values.len()).filter_map(|at| match held(at) {
+        let puts = (0..desired.values.len()).filter_map(|at| match held(at) {
             // The key may still store an expired copy from an earlier load. With the same request
             // id, this put would be taken for a retry of that one.
-            None if matches!(wanted.values[at].expiry, Expiry::After(_)) => {
+            None if matches!(desired.values[at].expiry, Expiry::After(_)) => {
                 Some(put(at, &blind, &found.context))
             }
             None => Some(put(at, &blind, &blind)),
@@ -133,16 +139,16 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
             Some(_) => None,
         });
         let puts: Vec<Put> = puts.collect();
-        return if puts.is_empty() { Todo::Nothing } else { Todo::Put(puts) };
+        return if puts.is_empty() { KeyAction::UpToDate } else { KeyAction::Put(puts) };
     }
     // Only the last put replaces the old values, so an earlier interruption loses nothing.
-    let last = wanted.values.len() - 1;
+    let last = desired.values.len() - 1;
     let seen = &found.context;
     let puts = (0..=last).map(|at| match at == last {
         true => put(at, seen, seen),
-        false => Put { instead: Some(seen.clone()), ..put(at, &blind, seen) },
+        false => Put { fallback_context: Some(seen.clone()), ..put(at, &blind, seen) },
     });
-    Todo::Put(puts.collect())
+    KeyAction::Put(puts.collect())
 }
 
 /// Reduces identical siblings, such as concurrent adds of a set member, to the one that expires
@@ -178,21 +184,21 @@ pub(super) fn sum_integers(values: &mut Vec<Value>) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Wanted<'_> {
+impl DesiredState<'_> {
     /// Returns the number of values before index `at` that are equal to the value at `at`.
-    fn equal_before(&self, at: usize) -> usize {
+    fn count_equal_before(&self, at: usize) -> usize {
         let bytes = &self.values[at].bytes;
         self.values[..at].iter().rev().take_while(|value| value.bytes == *bytes).count()
     }
 
     /// Derives the request ID for the put of a value from the put's contents.
-    fn name(&self, at: usize, seen: &[u8]) -> Bytes {
+    fn request_id(&self, at: usize, seen: &[u8]) -> Bytes {
         let mut hasher = Sha256::new();
         for part in [self.key, seen, &self.values[at].bytes] {
             hasher.update((part.len() as u64).to_be_bytes());
             hasher.update(part);
         }
-        hasher.update((self.equal_before(at) as u64).to_be_bytes());
+        hasher.update((self.count_equal_before(at) as u64).to_be_bytes());
         if let Expiry::At(ms) | Expiry::After(ms) = self.values[at].expiry {
             hasher.update(ms.to_be_bytes());
         }
@@ -208,12 +214,12 @@ mod tests {
 
     /// A model of a stored key. A context is a bit set of the writes that were seen.
     #[derive(Clone, Debug, Default)]
-    struct Key {
+    struct ModelKey {
         seen: u64,
         siblings: Vec<(u32, Bytes, Bytes)>,
     }
 
-    impl Key {
+    impl ModelKey {
         fn get(&self) -> GetReply {
             let context = if self.seen == 0 { Vec::new() } else { self.seen.to_be_bytes().into() };
             let sibling = |value: &Bytes| Sibling { value: value.clone(), ..Default::default() };
@@ -238,10 +244,10 @@ mod tests {
         }
 
         /// Simulates a write by another client.
-        fn other(&mut self, value: &Bytes, context: Bytes) {
+        fn put_from_other_client(&mut self, value: &Bytes, context: Bytes) {
             let request_id = Bytes::copy_from_slice(&self.seen.to_le_bytes());
             let (value, expiry) = (value.clone(), Expiry::Never);
-            self.put(&Put { value, expiry, context, instead: None, request_id });
+            self.put(&Put { value, expiry, context, fallback_context: None, request_id });
         }
 
         fn values(&self) -> Vec<&Bytes> {
@@ -250,9 +256,9 @@ mod tests {
             values
         }
 
-        fn todo(&self, how: OnConflict, values: &[Bytes]) -> Vec<Put> {
-            match todo(how, &self.get(), true, &wanted(&permanent(values))) {
-                Todo::Put(puts) => puts,
+        fn plan_key(&self, policy: OnConflict, values: &[Bytes]) -> Vec<Put> {
+            match plan_key(policy, &self.get(), true, &desired_state(&permanent(values))) {
+                KeyAction::Put(puts) => puts,
                 _ => Vec::new(),
             }
         }
@@ -262,11 +268,11 @@ mod tests {
         values.iter().map(|bytes| Value { bytes: bytes.clone(), expiry: Expiry::Never }).collect()
     }
 
-    fn wanted(values: &[Value]) -> Wanted<'_> {
-        Wanted {
+    fn desired_state(values: &[Value]) -> DesiredState<'_> {
+        DesiredState {
             key: b"k",
             values,
-            is_all: true,
+            is_complete: true,
             context: None,
             now_ms: 0,
             keeps_siblings: true,
@@ -284,22 +290,22 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_are_as_many_as_they_were() {
+    fn equal_values_keep_their_multiplicity() {
         // The parts of a counter that three nodes have incremented.
         let parts = ["2", "5", "5"].map(Bytes::from);
         for cut_off in 0..=3 {
-            let mut key = Key::default();
-            key.other(&parts[0], Bytes::new());
-            let begun = key.todo(OnConflict::Replace, &parts);
+            let mut key = ModelKey::default();
+            key.put_from_other_client(&parts[0], Bytes::new());
+            let begun = key.plan_key(OnConflict::Replace, &parts);
             begun.iter().take(cut_off).for_each(|put| key.put(put));
-            let again = key.todo(OnConflict::Replace, &parts);
+            let again = key.plan_key(OnConflict::Replace, &parts);
             again.iter().for_each(|put| key.put(put));
             assert_eq!(key.values(), [&parts[0], &parts[1], &parts[2]]);
-            assert_eq!(key.todo(OnConflict::Replace, &parts), vec![]);
+            assert_eq!(key.plan_key(OnConflict::Replace, &parts), vec![]);
         }
     }
 
-    fn how() -> impl Strategy<Value = OnConflict> {
+    fn conflict_policy() -> impl Strategy<Value = OnConflict> {
         prop::sample::select(vec![OnConflict::Replace, OnConflict::Sibling, OnConflict::Skip])
     }
 
@@ -310,97 +316,97 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_counter_ends_with_its_own_sum_or_that_of_the_source(
+        fn counter_ends_with_its_original_sum_or_the_source_sum(
             before in parts(),
             mut source in parts(),
-            how in how(),
+            policy in conflict_policy(),
             is_all: bool,
         ) {
             let sum = |values: Vec<&Bytes>| -> i64 {
                 values.into_iter().filter_map(|value| counter::integer(value)).sum()
             };
-            let mut key = Key::default();
-            before.iter().for_each(|value| key.other(value, Bytes::new()));
+            let mut key = ModelKey::default();
+            before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
             let original = sum(key.values());
             source.sort();
             let values = permanent(&source);
-            let wanted = Wanted { is_all, ..wanted(&values) };
-            if let Todo::Put(puts) = todo(how, &key.get(), true, &wanted) {
+            let desired = DesiredState { is_complete: is_all, ..desired_state(&values) };
+            if let KeyAction::Put(puts) = plan_key(policy, &key.get(), true, &desired) {
                 puts.iter().for_each(|put| key.put(put));
             }
             prop_assert!([original, sum(source.iter().collect())].contains(&sum(key.values())));
         }
 
         #[test]
-        fn a_load_that_was_cut_off_is_made_whole_by_the_same_load(
+        fn repeating_an_interrupted_load_completes_it(
             before in values(0..4),
-            wanted in values(1..4),
-            how in how(),
+            desired in values(1..4),
+            policy in conflict_policy(),
             sent in 0_usize..4,
             is_last_late: bool,
         ) {
-            let mut key = Key::default();
-            before.iter().for_each(|value| key.other(value, Bytes::new()));
-            let wanted = distinct(wanted);
-            let mut begun = key.todo(how, &wanted);
+            let mut key = ModelKey::default();
+            before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
+            let desired = distinct(desired);
+            let mut begun = key.plan_key(policy, &desired);
             begun.truncate(sent);
             // This put from the killed load arrives after the next load has read the key.
             let late = if is_last_late { begun.pop() } else { None };
             begun.iter().for_each(|put| key.put(put));
-            let again = key.todo(how, &wanted);
+            let again = key.plan_key(policy, &desired);
             late.iter().chain(&again).for_each(|put| key.put(put));
-            if how == OnConflict::Replace {
+            if policy == OnConflict::Replace {
                 // The loader rereads a key that has more values than it wrote.
-                key.todo(how, &wanted).iter().for_each(|put| key.put(put));
+                key.plan_key(policy, &desired).iter().for_each(|put| key.put(put));
             }
 
-            let missing = wanted.iter().filter(|value| !before.contains(value));
-            let mut expected: Vec<&Bytes> = match how {
-                OnConflict::Replace => wanted.iter().collect(),
+            let missing = desired.iter().filter(|value| !before.contains(value));
+            let mut expected: Vec<&Bytes> = match policy {
+                OnConflict::Replace => desired.iter().collect(),
                 // The key has another client's value.
-                OnConflict::Skip if before.iter().any(|value| !wanted.contains(value)) => {
+                OnConflict::Skip if before.iter().any(|value| !desired.contains(value)) => {
                     before.iter().collect()
                 }
                 _ => before.iter().chain(missing).collect(),
             };
             expected.sort();
             prop_assert_eq!(key.values(), expected);
-            prop_assert_eq!(key.todo(how, &wanted), vec![], "the load must be idempotent");
+            prop_assert_eq!(key.plan_key(policy, &desired), vec![], "the load must be idempotent");
         }
 
         #[test]
-        fn nothing_is_gone_before_all_is_there(
+        fn old_values_remain_until_all_new_values_are_written(
             before in values(1..4),
-            wanted in values(2..4),
+            desired in values(2..4),
             sent in 0_usize..3,
         ) {
-            let mut key = Key::default();
-            before.iter().for_each(|value| key.other(value, Bytes::new()));
-            let wanted = distinct(wanted);
-            prop_assume!(sent < wanted.len());
-            let puts = key.todo(OnConflict::Replace, &wanted);
+            let mut key = ModelKey::default();
+            before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
+            let desired = distinct(desired);
+            prop_assume!(sent < desired.len());
+            let puts = key.plan_key(OnConflict::Replace, &desired);
             puts.iter().take(sent).for_each(|put| key.put(put));
             prop_assert!(before.iter().all(|value| key.values().contains(&value)));
         }
     }
 
     #[test]
-    fn a_dump_that_was_edited_replaces_what_was_dumped_and_keeps_what_came_since() {
+    fn edited_dump_replaces_dumped_values_and_keeps_later_writes() {
         let [old, new, since] = ["old", "new", "since"].map(Bytes::from);
-        let mut key = Key::default();
-        key.other(&old, Bytes::new());
+        let mut key = ModelKey::default();
+        key.put_from_other_client(&old, Bytes::new());
         let context = key.get().context;
-        let load = |key: &mut Key, how| {
+        let load = |key: &mut ModelKey, policy| {
             let values = permanent(std::slice::from_ref(&new));
-            let wanted = Wanted { context: Some(&context), ..wanted(&values) };
-            if let Todo::Put(puts) = todo(how, &key.get(), true, &wanted) {
+            let desired = DesiredState { context: Some(&context), ..desired_state(&values) };
+            if let KeyAction::Put(puts) = plan_key(policy, &key.get(), true, &desired) {
                 puts.iter().for_each(|put| key.put(put));
             }
         };
         let mut changed = key.clone();
         load(&mut key, OnConflict::Sibling);
         assert_eq!(key.values(), [&new]);
-        changed.other(&since, context.clone());
+        changed.put_from_other_client(&since, context.clone());
         load(&mut changed, OnConflict::Sibling);
         assert_eq!(changed.values(), [&new, &since]);
         load(&mut changed, OnConflict::Replace);
@@ -419,7 +425,7 @@ mod tests {
             ..Sibling::default()
         };
         let found = GetReply { siblings: vec![sibling], context, ..GetReply::default() };
-        for (how, proven, expiry, written) in [
+        for (policy, proven, expiry, written) in [
             (Replace, true, Expiry::At(stored - 100), None),
             (Replace, true, earlier, Some(earlier)),
             (Replace, true, Expiry::Never, Some(Expiry::Never)),
@@ -431,23 +437,23 @@ mod tests {
             (Skip, false, later, Some(Expiry::At(stored))),
         ] {
             let values = [Value { bytes: value.clone(), expiry }];
-            let put = match todo(how, &found, proven, &wanted(&values)) {
-                Todo::Put(puts) => Some(puts[0].expiry),
+            let put = match plan_key(policy, &found, proven, &desired_state(&values)) {
+                KeyAction::Put(puts) => Some(puts[0].expiry),
                 _ => None,
             };
-            assert_eq!(put, written, "{how:?}, proven: {proven}, {expiry:?}");
+            assert_eq!(put, written, "{policy:?}, proven: {proven}, {expiry:?}");
         }
     }
 
     #[test]
-    fn what_too_few_replicas_are_known_to_hold_is_put_again() {
-        let mut key = Key::default();
+    fn under_replicated_value_is_rewritten() {
+        let mut key = ModelKey::default();
         let values = [Bytes::from("a")];
-        key.todo(OnConflict::Replace, &values).iter().for_each(|put| key.put(put));
+        key.plan_key(OnConflict::Replace, &values).iter().for_each(|put| key.put(put));
         let values = permanent(&values);
-        let wanted = wanted(&values);
-        let todo = |proven| todo(OnConflict::Replace, &key.get(), proven, &wanted);
-        assert_eq!(todo(true), Todo::Nothing);
-        assert!(matches!(todo(false), Todo::Put(puts) if puts.len() == 1));
+        let desired = desired_state(&values);
+        let todo = |proven| plan_key(OnConflict::Replace, &key.get(), proven, &desired);
+        assert_eq!(todo(true), KeyAction::UpToDate);
+        assert!(matches!(todo(false), KeyAction::Put(puts) if puts.len() == 1));
     }
 }

@@ -1,13 +1,13 @@
 //! Input sources of `load`: JSON, a table or a directory tree.
 
 use super::expiry::Expiry;
-use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Value, Values};
-use super::json::{Objects, Piece};
-use super::table::{Table, columns_of, declared};
+use super::item::{Columns, Item, SourcePosition, TEXT_BYTES_MAX, Value, Values};
+use super::json::{ObjectReader, ObjectText};
+use super::table::{TableReader, declared_separator, header_columns};
 use crate::args::Load;
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::error::Failure;
-use crate::text::decoded;
+use crate::text::decode_source;
 use crate::value::from_base64;
 use crate::{context, key};
 use bytes::Bytes;
@@ -51,36 +51,35 @@ pub(super) fn open(args: &Load) -> Result<Source, Failure> {
         return Ok(Source { items: Box::new(items), total: Some(total) });
     }
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
-    let columns =
-        args.key.clone().map(|key| Columns::named(key, args.value.clone())).transpose()?;
+    let columns = args.key.clone().map(|key| Columns::new(key, args.value.clone())).transpose()?;
     if path.as_os_str() == "-" {
-        let (items, _) = items(STDIN, io::stdin(), columns)?;
+        let (items, _) = parse_items(STDIN, io::stdin(), columns)?;
         return Ok(Source { items, total: None });
     }
     let name = path.display().to_string();
     let unusable = |error| Failure::usage(format!("{name}: {error}"));
     let file = File::open(path).map_err(unusable)?;
     let metadata = file.metadata().map_err(unusable)?;
-    let (items, is_as_long) = items(&name, file, columns)?;
+    let (items, is_as_long) = parse_items(&name, file, columns)?;
     // A pipe has no meaningful size.
     let total = (metadata.is_file() && is_as_long).then_some(metadata.len());
     Ok(Source { items, total })
 }
 
 fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
-    let name = [prefix.as_ref(), &file.below].concat();
-    let place = Place::File(file.path.clone());
+    let name = [prefix.as_ref(), &file.relative_path].concat();
+    let place = SourcePosition::File(file.path.clone());
     let source_bytes = file.length;
     let (key, values) = match key::check(name.clone()) {
         Ok(key) => (key, Values::File(file)),
-        Err(failure) => (name.into(), Values::Bad(failure)),
+        Err(failure) => (name.into(), Values::Invalid(failure)),
     };
     Item {
         key,
         values,
-        is_all: true,
+        is_complete: true,
         context: None,
-        place,
+        position: place,
         source_bytes,
         unknown_fields: Vec::new(),
     }
@@ -88,45 +87,49 @@ fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
 
 /// Parses a text source into items. Also returns whether the decoded text has the same length as
 /// the source.
-fn items(
+fn parse_items(
     name: &str,
     source: impl Read + Send + 'static,
     columns: Option<Columns>,
 ) -> Result<(Items, bool), Failure> {
     let unusable = |error: io::Error| Failure::usage(format!("{name}: {error}"));
-    let mut text = decoded(source).map_err(unusable)?;
+    let mut text = decode_source(source).map_err(unusable)?;
     let mut head = Vec::new();
     let first = next_line(&mut text.reader, &mut head).map_err(unusable)?;
-    if let Some((_, unpacker)) = PACKED.iter().find(|(magic, _)| first.starts_with(magic)) {
+    if let Some((_, decompressor)) =
+        COMPRESSED_FORMATS.iter().find(|(magic, _)| first.starts_with(magic))
+    {
         return Err(Failure::usage(format!("{name} is compressed"))
-            .advice(format!("{unpacker} {} | kvctl load -", quoted(name))));
+            .advice(format!("{decompressor} {} | kvctl load -", quoted(name))));
     }
-    if first.starts_with(WORKBOOK) {
+    if first.starts_with(WORKBOOK_MAGIC) {
         return Err(Failure::usage(format!("{name} is a spreadsheet workbook or an archive"))
             .why("export the sheet as CSV to load it"));
     }
-    let is_json = begins_json(&first);
+    let is_json = starts_json(&first);
     if !is_json && columns.is_none() {
         // Stray output before the first object invalidates only its own line.
         let second = next_line(&mut text.reader, &mut head).map_err(unusable)?;
-        let names = columns_of(if declared(&first).is_some() { &second } else { &first });
-        if names.len() > 1 && !begins_json(&second) {
-            return Err(no_columns(name, &names));
+        let names =
+            header_columns(if declared_separator(&first).is_some() { &second } else { &first });
+        if names.len() > 1 && !starts_json(&second) {
+            return Err(missing_key_column_error(name, &names));
         }
     }
     let whole = Cursor::new(head).chain(text.reader);
     let items: Items = match columns {
-        Some(columns) if !is_json => Box::new(Table::new(whole, &columns)?),
-        columns => Box::new(Lines::new(whole, columns)),
+        Some(columns) if !is_json => Box::new(TableReader::new(whole, &columns)?),
+        columns => Box::new(JsonItems::new(whole, columns)),
     };
-    Ok((items, text.is_as_long))
+    Ok((items, text.has_source_length))
 }
 
 /// The magic bytes of compressed formats, and the command that decompresses each.
-const PACKED: [(&[u8], &str); 2] = [(b"\x1f\x8b", "gunzip -c"), (b"\x28\xb5\x2f\xfd", "zstd -dc")];
+const COMPRESSED_FORMATS: [(&[u8], &str); 2] =
+    [(b"\x1f\x8b", "gunzip -c"), (b"\x28\xb5\x2f\xfd", "zstd -dc")];
 
 /// The magic bytes of Excel workbooks.
-const WORKBOOK: &[u8] = b"PK\x03\x04";
+const WORKBOOK_MAGIC: &[u8] = b"PK\x03\x04";
 
 /// Returns the next non-blank line, and appends it and the skipped lines to `head`.
 fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>> {
@@ -142,7 +145,7 @@ fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>>
 
 /// Returns whether a line starts a JSON object or an array of objects. A table column may be named
 /// `[id]`, so `[` is not enough.
-fn begins_json(line: &[u8]) -> bool {
+fn starts_json(line: &[u8]) -> bool {
     match line.trim_ascii_start() {
         [b'{', ..] => true,
         [b'[', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b'{' | b']', ..]),
@@ -150,7 +153,7 @@ fn begins_json(line: &[u8]) -> bool {
     }
 }
 
-fn no_columns(name: &str, names: &[String]) -> Failure {
+fn missing_key_column_error(name: &str, names: &[String]) -> Failure {
     let source = if name == STDIN { "-".to_owned() } else { quoted(name) };
     Failure::usage(format!("{name} is a table; use --key to select the key column"))
         .why(format!("available columns: {}", names.join(", ")))
@@ -159,18 +162,18 @@ fn no_columns(name: &str, names: &[String]) -> Failure {
 }
 
 /// An iterator over the keys of a JSON source.
-struct Lines<R> {
-    objects: Objects<R>,
+struct JsonItems<R> {
+    objects: ObjectReader<R>,
     columns: Option<Columns>,
     /// A lookahead item, read to check whether it belongs to the previous key.
     ahead: Option<Result<Item, Failure>>,
     /// The key of the previous line, if that line was invalid.
-    lost: Option<Bytes>,
+    invalid_key: Option<Bytes>,
 }
 
-impl<R: BufRead> Lines<R> {
+impl<R: BufRead> JsonItems<R> {
     fn new(source: R, columns: Option<Columns>) -> Self {
-        Self { objects: Objects::new(source), columns, ahead: None, lost: None }
+        Self { objects: ObjectReader::new(source), columns, ahead: None, invalid_key: None }
     }
 
     fn read(&mut self) -> Option<Result<Item, Failure>> {
@@ -181,11 +184,11 @@ impl<R: BufRead> Lines<R> {
             let what = format!("line {}: {error}", self.objects.line);
             Failure::usage(what).state("all earlier lines were loaded")
         });
-        piece.transpose().map(|piece| piece.map(|piece| item(&piece, self.columns.as_ref())))
+        piece.transpose().map(|piece| piece.map(|piece| parse_item(&piece, self.columns.as_ref())))
     }
 }
 
-impl<R: BufRead> Iterator for Lines<R> {
+impl<R: BufRead> Iterator for JsonItems<R> {
     type Item = Result<Item, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -193,19 +196,19 @@ impl<R: BufRead> Iterator for Lines<R> {
             Ok(item) => item,
             failed => return Some(failed),
         };
-        let before = std::mem::replace(&mut self.lost, lost(&item));
+        let before = std::mem::replace(&mut self.invalid_key, unmatched_key(&item));
         // Only dumps contain siblings, and all siblings of a key have the same context.
         if item.context.is_none() {
             return Some(Ok(item));
         }
-        item.is_all = !before.is_some_and(|lost| may_be_sibling(&item, &lost));
+        item.is_complete = !before.is_some_and(|lost| may_be_sibling(&item, &lost));
         while let Some(next) = self.read() {
             match next {
-                Ok(next) if is_sibling(&item, &next) => join(&mut item, next),
+                Ok(next) if is_sibling(&item, &next) => add_sibling(&mut item, next),
                 other => {
                     // At a read error, the key of the following line is unknown.
-                    let lost = other.as_ref().map_or(Some(NO_KEY), lost);
-                    item.is_all &= !lost.is_some_and(|lost| may_be_sibling(&item, &lost));
+                    let lost = other.as_ref().map_or(Some(NO_KEY), unmatched_key);
+                    item.is_complete &= !lost.is_some_and(|lost| may_be_sibling(&item, &lost));
                     self.ahead = Some(other);
                     break;
                 }
@@ -219,8 +222,8 @@ impl<R: BufRead> Iterator for Lines<R> {
 const NO_KEY: Bytes = Bytes::new();
 
 /// Returns the key of an invalid line that has no context and so cannot be matched to its siblings.
-fn lost(item: &Item) -> Option<Bytes> {
-    (matches!(item.values, Values::Bad(_)) && item.context.is_none()).then(|| item.key.clone())
+fn unmatched_key(item: &Item) -> Option<Bytes> {
+    (matches!(item.values, Values::Invalid(_)) && item.context.is_none()).then(|| item.key.clone())
 }
 
 fn may_be_sibling(item: &Item, lost: &Bytes) -> bool {
@@ -233,20 +236,20 @@ fn is_sibling(item: &Item, next: &Item) -> bool {
 
 /// Adds a sibling to an item. One invalid sibling invalidates the item, because loading only the
 /// others would replace it.
-fn join(item: &mut Item, next: Item) {
+fn add_sibling(item: &mut Item, next: Item) {
     item.source_bytes += next.source_bytes;
     item.unknown_fields.extend(next.unknown_fields);
     match (&mut item.values, next.values) {
-        (Values::Here(values), Values::Here(more)) => {
+        (Values::InMemory(values), Values::InMemory(more)) => {
             values.extend(more);
             if values.len() > SIBLINGS_MAX || item.source_bytes > SIBLINGS_BYTES_MAX {
                 let what = "the key's siblings exceed the maximum count or total size";
-                item.values = Values::Bad(Failure::usage(what));
+                item.values = Values::Invalid(Failure::usage(what));
             }
         }
-        (Values::Here(_), bad) => {
+        (Values::InMemory(_), bad) => {
             item.values = bad;
-            item.place = next.place;
+            item.position = next.position;
         }
         _ => {}
     }
@@ -269,7 +272,7 @@ struct Line<'a> {
 impl<'a> Line<'a> {
     /// Parses an object and collects the names of its unknown fields. Only an object that has such
     /// fields is parsed twice.
-    fn parse(piece: &'a Piece, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
+    fn parse(piece: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
         parse(piece).or_else(|failure| {
             let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
             let mut take = |name: &str| fields.remove(name).flatten();
@@ -297,7 +300,7 @@ impl<'a> Line<'a> {
                 Failure::usage(format!("expires_at_ms {at_ms} is not a time in Unix milliseconds"))
             }),
             (None, Some(text)) => {
-                ttl::parse(&text_of(text)?).map(Expiry::from_ttl).ok_or_else(|| {
+                ttl::parse(&json_text(text)?).map(Expiry::from_ttl).ok_or_else(|| {
                     Failure::usage(format!("ttl {text} is invalid; it must be {}", ttl::WANTED))
                 })
             }
@@ -309,37 +312,40 @@ impl<'a> Line<'a> {
 }
 
 /// A key, its context, and its value, which may be invalid.
-type Parsed = (Bytes, Option<Bytes>, Result<Value, Failure>);
+type ParsedLine = (Bytes, Option<Bytes>, Result<Value, Failure>);
 
-fn item(piece: &Piece, columns: Option<&Columns>) -> Item {
+fn parse_item(piece: &ObjectText, columns: Option<&Columns>) -> Item {
     let mut unknown_fields = Vec::new();
     let parsed = match columns {
-        None => of_dump(piece, &mut unknown_fields),
-        Some(columns) => of_row(piece, columns),
+        None => parse_dump_line(piece, &mut unknown_fields),
+        Some(columns) => parse_custom_object(piece, columns),
     };
     let (key, context, value) = parsed.unwrap_or_else(|bad| (NO_KEY, None, Err(bad)));
     Item {
         key,
-        values: value.map_or_else(Values::Bad, |value| Values::Here(vec![value])),
-        is_all: true,
+        values: value.map_or_else(Values::Invalid, |value| Values::InMemory(vec![value])),
+        is_complete: true,
         context,
-        place: Place::Line(piece.line),
+        position: SourcePosition::Line(piece.line),
         source_bytes: piece.text.len() as u64,
         unknown_fields,
     }
 }
 
-fn of_dump(piece: &Piece, unknown_fields: &mut Vec<String>) -> Result<Parsed, Failure> {
+fn parse_dump_line(
+    piece: &ObjectText,
+    unknown_fields: &mut Vec<String>,
+) -> Result<ParsedLine, Failure> {
     let line = Line::parse(piece, unknown_fields)?;
     let of = |plain: Option<&RawValue>, b64: Option<&RawValue>, name: &str| match (plain, b64) {
-        (Some(plain), None) => Ok(text_of(plain)?.into_owned().into_bytes()),
-        (None, Some(b64)) => from_base64(&text_of(b64)?),
+        (Some(plain), None) => Ok(json_text(plain)?.into_owned().into_bytes()),
+        (None, Some(b64)) => from_base64(&json_text(b64)?),
         _ => Err(Failure::usage(format!("exactly one of {name} and {name}_b64 is required"))),
     };
     let within = |failure: Failure| Failure::usage(format!("line {}: {failure}", piece.line));
     let key = of(line.key, line.key_b64, "key").and_then(key::check).map_err(within)?;
     let value = of(line.value, line.value_b64, "value").map(Bytes::from).map_err(within);
-    let context = line.context.map(text_of).transpose()?.filter(|text| !text.is_empty());
+    let context = line.context.map(json_text).transpose()?.filter(|text| !text.is_empty());
     match context.map(|text| context::from_text(&text)).transpose() {
         Ok(context) => {
             let context = context.filter(|context| !context.is_empty());
@@ -351,10 +357,10 @@ fn of_dump(piece: &Piece, unknown_fields: &mut Vec<String>) -> Result<Parsed, Fa
 }
 
 /// Parses an object with user-defined field names.
-fn of_row(piece: &Piece, columns: &Columns) -> Result<Parsed, Failure> {
+fn parse_custom_object(piece: &ObjectText, columns: &Columns) -> Result<ParsedLine, Failure> {
     let fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
     let of = |name: &str| match fields.get(name) {
-        Some(Some(found)) => text_of(found).map(|text| text.into_owned().into_bytes()),
+        Some(Some(found)) => json_text(found).map(|text| text.into_owned().into_bytes()),
         found => {
             let what = if found.is_some() { "has a null" } else { "has no" };
             let names: Vec<&str> = fields.keys().map(AsRef::as_ref).collect();
@@ -370,17 +376,17 @@ fn of_row(piece: &Piece, columns: &Columns) -> Result<Parsed, Failure> {
     Ok((key, None, value.map(Value::from)))
 }
 
-fn parse<'a, T: Deserialize<'a>>(piece: &'a Piece) -> Result<T, Failure> {
+fn parse<'a, T: Deserialize<'a>>(piece: &'a ObjectText) -> Result<T, Failure> {
     serde_json::from_slice(&piece.text).map_err(|error| {
         let line = piece.line + error.line().saturating_sub(1) as u64;
-        let said = error.to_string();
-        let said = said.split(" at line ").next().unwrap_or_default();
-        Failure::usage(format!("line {line}: {said}"))
+        let message = error.to_string();
+        let message = message.split(" at line ").next().unwrap_or_default();
+        Failure::usage(format!("line {line}: {message}"))
     })
 }
 
 /// Returns the contents of a JSON string, or the source text of any other JSON value.
-fn text_of(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
+fn json_text(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
     let text = value.get();
     match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(plain) if !plain.contains('\\') => Ok(plain.into()),
@@ -397,27 +403,27 @@ mod tests {
 
     fn read(text: impl AsRef<[u8]>, columns: Option<Columns>) -> Vec<Item> {
         let source = Cursor::new(text.as_ref().to_vec());
-        let (items, _) = items("f", source, columns).unwrap();
+        let (items, _) = parse_items("f", source, columns).unwrap();
         items.map(Result::unwrap).collect()
     }
 
     /// Formats each item as `key=value+value`, with `…` if there may be more values, or as `bad`.
-    fn shown(items: &[Item]) -> Vec<String> {
+    fn summarize(items: &[Item]) -> Vec<String> {
         let shown = |item: &Item| match &item.values {
-            Values::Here(values) => {
+            Values::InMemory(values) => {
                 let values: Vec<String> =
                     values.iter().map(|value| key::show(&value.bytes)).collect();
-                let more = if item.is_all { "" } else { "…" };
+                let more = if item.is_complete { "" } else { "…" };
                 format!("{}={}{more}", key::show(&item.key), values.join("+"))
             }
-            Values::Bad(_) => "bad".to_owned(),
+            Values::Invalid(_) => "bad".to_owned(),
             Values::File(file) => panic!("{file:?}"),
         };
         items.iter().map(shown).collect()
     }
 
     #[test]
-    fn siblings_are_lines_of_one_key_and_context_of_a_dump() {
+    fn dump_lines_with_same_key_and_context_are_siblings() {
         let items = read(
             concat!(
                 "{\"key\":\"a\",\"value\":\"1\",\"context\":\"kvc1.AA\"}\n",
@@ -430,11 +436,11 @@ mod tests {
             ),
             None,
         );
-        assert_eq!(shown(&items), ["a=1+2", "a=3", "a=4", "a=5", "b="]);
+        assert_eq!(summarize(&items), ["a=1+2", "a=3", "a=4", "a=5", "b="]);
     }
 
     #[test]
-    fn a_bad_line_spoils_only_itself_and_its_siblings() {
+    fn invalid_line_affects_only_itself_and_its_siblings() {
         let context = r#""context":"kvc1.AA""#;
         let items = read(
             format!(
@@ -446,16 +452,16 @@ mod tests {
             ),
             None,
         );
-        assert_eq!(shown(&items), ["bad", "bad", "bad", "a=1", "bad"]);
-        let lines = items.iter().map(|item| match item.place {
-            Place::Line(line) => line,
-            Place::File(_) => 0,
+        assert_eq!(summarize(&items), ["bad", "bad", "bad", "a=1", "bad"]);
+        let lines = items.iter().map(|item| match item.position {
+            SourcePosition::Line(line) => line,
+            SourcePosition::File(_) => 0,
         });
         assert_eq!(lines.collect::<Vec<_>>(), [1, 2, 3, 4, 6]);
     }
 
     #[test]
-    fn a_line_that_cannot_be_read_may_be_a_sibling_of_those_beside_it() {
+    fn unreadable_line_may_be_a_sibling_of_adjacent_lines() {
         let line = |key: &str, value: &str| {
             format!("{{\"key\":\"{key}\",\"value\":\"{value}\",\"context\":\"kvc1.AA\"}}\n")
         };
@@ -467,12 +473,12 @@ mod tests {
             ("{\"key\":\"other\"}\n", ["a=1", "b=1+1", "bad", "b=1", "c=1"]),
         ] {
             let text = [&a, &b, &b, between, &b, &c].map(|line: &str| line).concat();
-            assert_eq!(shown(&read(text, None)), expected);
+            assert_eq!(summarize(&read(text, None)), expected);
         }
     }
 
     #[test]
-    fn json_is_read_however_it_was_saved() {
+    fn json_is_read_in_any_layout_and_encoding() {
         let array = r#"[{"key":"a","value":"ü"},{"key":7,"value":{"n": 1.50}}]"#;
         let pretty =
             "{\n  \"key\": \"a\",\n  \"value\": \"ü\"\n}\r\n{\"key\":7,\"value\":{\"n\": 1.50}}";
@@ -485,29 +491,29 @@ mod tests {
             utf16(&format!("\u{feff}{pretty}")),
             utf16(array),
         ] {
-            assert_eq!(shown(&read(text, None)), ["a=ü", "7={\"n\": 1.50}"]);
+            assert_eq!(summarize(&read(text, None)), ["a=ü", "7={\"n\": 1.50}"]);
         }
     }
 
     #[test]
-    fn objects_of_ones_own_are_loaded_by_their_fields() {
+    fn custom_objects_are_loaded_by_field_name() {
         let columns = |value: Option<&str>| {
             Some(Columns { key: "id".to_owned(), value: value.map(str::to_owned) })
         };
         let text = r#"[{"id": 1, "name": "Ann"}, {"id": 2, "name": null}, {"name": "Bo"}]"#;
-        assert_eq!(shown(&read(text, columns(Some("name")))), ["1=Ann", "bad", "bad"]);
-        let whole = shown(&read(text, columns(None)));
+        assert_eq!(summarize(&read(text, columns(Some("name")))), ["1=Ann", "bad", "bad"]);
+        let whole = summarize(&read(text, columns(None)));
         assert_eq!(whole[..2], [r#"1={"id": 1, "name": "Ann"}"#, r#"2={"id": 2, "name": null}"#]);
         let table = "id;name\n1;Ann\n";
-        assert_eq!(shown(&read(table, columns(Some("name")))), ["1=Ann"]);
+        assert_eq!(summarize(&read(table, columns(Some("name")))), ["1=Ann"]);
     }
 
     #[test]
-    fn what_cannot_be_loaded_so_is_refused_with_the_command_that_can() {
+    fn unsupported_input_is_rejected_with_a_suggested_command() {
         let refused = |text: &[u8]| {
-            let failure = items("my file", Cursor::new(text.to_vec()), None).err().unwrap();
-            let told = serde_json::to_value(failure.explained()).unwrap();
-            told["try"].as_str().unwrap().to_owned()
+            let failure = parse_items("my file", Cursor::new(text.to_vec()), None).err().unwrap();
+            let explained = serde_json::to_value(failure.details()).unwrap();
+            explained["try"].as_str().unwrap().to_owned()
         };
         assert_eq!(refused(b"sep=;\nid no;name\n1;Ann\n"), "kvctl load 'my file' --key 'id no'");
         assert_eq!(refused(b"id,name\n1,Ann\n"), "kvctl load 'my file' --key id");

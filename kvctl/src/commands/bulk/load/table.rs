@@ -1,6 +1,6 @@
 //! Reads delimited tables with a header row, as exported by spreadsheets.
 
-use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Values};
+use super::item::{Columns, Item, SourcePosition, TEXT_BYTES_MAX, Values};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
@@ -14,29 +14,35 @@ use std::io::{self, BufRead, Read};
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// An iterator that yields the rows of a table as keys and values.
-pub(super) struct Table<R> {
-    rows: Rows<R>,
+pub(super) struct TableReader<R> {
+    rows: RowReader<R>,
     names: Vec<String>,
     key: usize,
     /// Index of the value column. If `None`, the value is the whole row as a JSON object.
     value: Option<usize>,
 }
 
-impl<R: BufRead> Table<R> {
+impl<R: BufRead> TableReader<R> {
     /// Creates a reader and parses the header row.
     pub(super) fn new(source: R, columns: &Columns) -> Result<Self, Failure> {
-        let mut rows = Rows::new(source);
+        let mut rows = RowReader::new(source);
         let unreadable = |error: io::Error| Failure::usage(format!("line 1: {error}"));
-        rows.begin(columns).map_err(unreadable)?;
+        rows.detect_format(columns).map_err(unreadable)?;
         let first = rows.next().map_err(unreadable)?.unwrap_or_default();
-        let names: Vec<String> = first.fields().map(name).collect();
+        let names: Vec<String> = first.fields().map(normalize_name).collect();
         let find = |wanted: &str| {
-            let wanted = name(wanted.as_bytes());
+            let wanted = normalize_name(wanted.as_bytes());
             let mut found = (0..names.len()).filter(|at| names[*at] == wanted);
             match (found.next(), found.next()) {
                 (Some(at), None) => Ok(at),
-                (None, _) => Err(wrong_names(&first, &format!("has no column named {wanted}"), &names)),
-                _ => Err(wrong_names(&first, &format!("has more than one column named {wanted}"), &names)),
+                (None, _) => {
+                    Err(header_error(&first, &format!("has no column named {wanted}"), &names))
+                }
+                _ => Err(header_error(
+                    &first,
+                    &format!("has more than one column named {wanted}"),
+                    &names,
+                )),
             }
         };
         let key = find(&columns.key)?;
@@ -56,16 +62,18 @@ impl<R: BufRead> Table<R> {
         let fields: Vec<&[u8]> = row.fields().collect();
         let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         if fields.len() < named {
-            let begin = shown(fields[0]);
+            let begin = quote_field(fields[0]);
             let there = counted(fields.len() as u64, "field");
             let wanted = counted(named as u64, "column");
-            let what = format!("found {there}, but the table has {wanted}; the first field is {begin}");
+            let what =
+                format!("found {there}, but the table has {wanted}; the first field is {begin}");
             return Err(wrong(what).why("a field that contains a line break must be quoted"));
         }
         let unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
         let stray = (0..fields.len()).find(|at| unnamed(*at) && !is_blank(fields[*at]));
         if let Some(at) = stray {
-            let what = format!("{} is in column {}, which has no name", shown(fields[at]), at + 1);
+            let what =
+                format!("{} is in column {}, which has no name", quote_field(fields[at]), at + 1);
             let separator = self.rows.separator as char;
             return Err(
                 wrong(what).why(format!("a field that contains {separator:?} must be quoted"))
@@ -75,7 +83,7 @@ impl<R: BufRead> Table<R> {
             // A row may omit trailing unnamed columns.
             let field = fields.get(at).copied().unwrap_or_default();
             std::str::from_utf8(field).map_err(|_| {
-                wrong(format!("{} is not UTF-8", shown(field)))
+                wrong(format!("{} is not UTF-8", quote_field(field)))
                     .why("save the table as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8")
             })
         };
@@ -95,7 +103,7 @@ impl<R: BufRead> Table<R> {
     }
 }
 
-impl<R: BufRead> Iterator for Table<R> {
+impl<R: BufRead> Iterator for TableReader<R> {
     type Item = Result<Item, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -103,10 +111,8 @@ impl<R: BufRead> Iterator for Table<R> {
             let row = match self.rows.next() {
                 Ok(row) => row?,
                 Err(error) => {
-                    let what = format!("line {}: {error}", self.rows.begun);
-                    return Some(
-                        Err(Failure::usage(what).state("all earlier lines were loaded")),
-                    );
+                    let what = format!("line {}: {error}", self.rows.row_start_line);
+                    return Some(Err(Failure::usage(what).state("all earlier lines were loaded")));
                 }
             };
             // Spreadsheets export blank rows that once had content.
@@ -114,17 +120,17 @@ impl<R: BufRead> Iterator for Table<R> {
                 continue;
             }
             let (key, values) = match self.read(&row) {
-                Ok((key, value)) => (key, Values::Here(vec![value.into()])),
-                Err(failure) => (Bytes::new(), Values::Bad(failure)),
+                Ok((key, value)) => (key, Values::InMemory(vec![value.into()])),
+                Err(failure) => (Bytes::new(), Values::Invalid(failure)),
             };
-            let place = Place::Line(row.line);
+            let place = SourcePosition::Line(row.line);
             let (is_all, source_bytes) = (true, row.length);
             return Some(Ok(Item {
                 key,
                 values,
-                is_all,
+                is_complete: is_all,
                 context: None,
-                place,
+                position: place,
                 source_bytes,
                 unknown_fields: Vec::new(),
             }));
@@ -133,34 +139,34 @@ impl<R: BufRead> Iterator for Table<R> {
 }
 
 /// Returns the column names in a table's header line.
-pub(super) fn columns_of(line: &[u8]) -> Vec<String> {
-    let split = SEPARATORS.map(|separator| names(line, separator));
+pub(super) fn header_columns(line: &[u8]) -> Vec<String> {
+    let split = SEPARATORS.map(|separator| split_names(line, separator));
     split.into_iter().max_by_key(Vec::len).unwrap_or_default()
 }
 
 /// Returns the separator declared by an Excel `sep=;` line above the header.
-pub(super) fn declared(line: &[u8]) -> Option<u8> {
+pub(super) fn declared_separator(line: &[u8]) -> Option<u8> {
     match line.trim_ascii_end() {
         [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator] => Some(*separator),
         _ => None,
     }
 }
 
-fn names(line: &[u8], separator: u8) -> Vec<String> {
-    let mut rows = Rows::new(line);
-    rows.separated_by(separator);
+fn split_names(line: &[u8], separator: u8) -> Vec<String> {
+    let mut rows = RowReader::new(line);
+    rows.set_separator(separator);
     let row = rows.next().ok().flatten().unwrap_or_default();
-    row.fields().map(name).collect()
+    row.fields().map(normalize_name).collect()
 }
 
 /// Normalizes the whitespace in a column name and removes byte order marks.
-fn name(field: &[u8]) -> String {
+fn normalize_name(field: &[u8]) -> String {
     let text = String::from_utf8_lossy(field);
     let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\u{feff}').collect();
     words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-fn wrong_names(first: &Row, what: &str, names: &[String]) -> Failure {
+fn header_error(first: &Row, what: &str, names: &[String]) -> Failure {
     Failure::usage(format!("line {} {what}", first.line.max(1)))
         .why(format!("the first line must name the columns; found: {}", names.join(", ")))
         .state("nothing was loaded")
@@ -171,7 +177,7 @@ fn is_blank(field: &[u8]) -> bool {
 }
 
 /// Quotes and truncates a field for an error message.
-fn shown(field: &[u8]) -> String {
+fn quote_field(field: &[u8]) -> String {
     const SHOWN: usize = 40;
     let start = &field[..field.len().min(SHOWN)];
     let more = if field.len() > SHOWN { "…" } else { "" };
@@ -197,7 +203,7 @@ impl Row {
 
 /// A reader that splits a table into rows. It counts lines and detects an unclosed quote, which
 /// would otherwise turn the rest of the table into one field.
-struct Rows<R> {
+struct RowReader<R> {
     source: R,
     parser: csv_core::Reader,
     separator: u8,
@@ -208,10 +214,10 @@ struct Rows<R> {
     used: usize,
     line: u64,
     /// The line on which the last row starts.
-    begun: u64,
+    row_start_line: u64,
 }
 
-impl<R: BufRead> Rows<R> {
+impl<R: BufRead> RowReader<R> {
     fn new(source: R) -> Self {
         Self {
             source,
@@ -221,17 +227,17 @@ impl<R: BufRead> Rows<R> {
             text: Vec::new(),
             used: 0,
             line: 0,
-            begun: 1,
+            row_start_line: 1,
         }
     }
 
-    fn separated_by(&mut self, separator: u8) {
+    fn set_separator(&mut self, separator: u8) {
         self.separator = separator;
         self.parser = csv_core::ReaderBuilder::new().delimiter(separator).build();
     }
 
     /// Detects the line terminator and the column separator from the first line.
-    fn begin(&mut self, columns: &Columns) -> io::Result<()> {
+    fn detect_format(&mut self, columns: &Columns) -> io::Result<()> {
         let head = self.source.fill_buf()?;
         // Classic Mac OS files end lines with a carriage return only.
         if head.contains(&b'\r') && !head.contains(&b'\n') {
@@ -239,21 +245,21 @@ impl<R: BufRead> Rows<R> {
         }
         while self.text[self.used..].trim_ascii().is_empty() && self.advance()? {}
         // Excel can declare the separator explicitly.
-        if let Some(separator) = declared(&self.text) {
+        if let Some(separator) = declared_separator(&self.text) {
             self.used = self.text.len();
-            self.separated_by(separator);
+            self.set_separator(separator);
             return Ok(());
         }
         let wanted = [Some(&columns.key), columns.value.as_ref()];
         let wanted: Vec<String> =
-            wanted.into_iter().flatten().map(|text| name(text.as_bytes())).collect();
+            wanted.into_iter().flatten().map(|text| normalize_name(text.as_bytes())).collect();
         let rank = |separator: &u8| {
-            let names = names(&self.text, *separator);
+            let names = split_names(&self.text, *separator);
             (wanted.iter().filter(|name| names.contains(name)).count(), names.len())
         };
         // Reverse so that the first separator wins a tie, because `max_by_key` returns the last.
         let separator = SEPARATORS.iter().rev().max_by_key(|separator| rank(separator)).copied();
-        self.separated_by(separator.unwrap_or(b','));
+        self.set_separator(separator.unwrap_or(b','));
         Ok(())
     }
 
@@ -275,7 +281,7 @@ impl<R: BufRead> Rows<R> {
                 if self.used == self.text.len() {
                     continue;
                 }
-                (row.line, self.begun) = (self.line, self.line);
+                (row.line, self.row_start_line) = (self.line, self.line);
             }
             let rest = &self.text[self.used..];
             row.text.resize(length + rest.len() + 1, 0);
@@ -303,8 +309,8 @@ impl<R: BufRead> Rows<R> {
     fn advance(&mut self) -> io::Result<bool> {
         self.text.clear();
         self.used = 0;
-        let room = TEXT_BYTES_MAX as u64 + 1;
-        (&mut self.source).take(room).read_until(self.newline, &mut self.text)?;
+        let limit = TEXT_BYTES_MAX as u64 + 1;
+        (&mut self.source).take(limit).read_until(self.newline, &mut self.text)?;
         if self.text.is_empty() {
             return Ok(false);
         }
@@ -334,22 +340,22 @@ mod tests {
 
     /// Reads a table into keys, values and line numbers, with errors as strings.
     fn read(text: &[u8], columns: &Columns) -> Result<Vec<Read>, String> {
-        let table = Table::new(text, columns).map_err(|failure| failure.to_string())?;
+        let table = TableReader::new(text, columns).map_err(|failure| failure.to_string())?;
         let string = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let read = table.map(|item| {
             let item = item.map_err(|failure| failure.to_string())?;
-            match (item.values, item.place) {
-                (Values::Here(values), Place::Line(line)) => {
+            match (item.values, item.position) {
+                (Values::InMemory(values), SourcePosition::Line(line)) => {
                     Ok((string(&item.key), string(&values[0].bytes), line))
                 }
-                (Values::Bad(failure), _) => Err(failure.to_string()),
+                (Values::Invalid(failure), _) => Err(failure.to_string()),
                 other => panic!("{other:?}"),
             }
         });
         Ok(read.collect())
     }
 
-    fn good(text: &str, key: &str, value: &str) -> Vec<(String, String)> {
+    fn read_valid(text: &str, key: &str, value: &str) -> Vec<(String, String)> {
         let read = read(text.as_bytes(), &columns(key, value)).unwrap();
         read.into_iter().map(|row| row.map(|(key, value, _)| (key, value)).unwrap()).collect()
     }
@@ -360,7 +366,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fields_are_what_they_were_whatever_is_in_them(
+        fn fields_round_trip_with_any_content(
             rows in prop::collection::vec(("k[a-z,;\"\n\r|\t é]{0,6}", "[a-z,;\"\n\r|\t é]{0,6}"), 0..6),
             separator in prop::sample::select(SEPARATORS.to_vec()),
             newline in prop::sample::select(vec!["\n", "\r\n"]),
@@ -386,7 +392,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_the_bytes_are_they_are_read_or_refused(
+        fn arbitrary_input_never_panics(
             text in "(id)?[a,;\"\r\n\t=s]{0,40}",
             value in "a?",
         ) {
@@ -395,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_read_as_spreadsheets_save_them() {
+    fn spreadsheet_exports_are_parsed() {
         let expected = pairs(&[("1", "Ann"), ("2", "5,5")]);
         for text in [
             "id,name\n1,Ann\n2,\"5,5\"\n",
@@ -405,18 +411,18 @@ mod tests {
             "\n\"id\" ,\u{a0}name ,,\n1,Ann,,\n\n2,\"5,5\",,",
             "name|since|id\nAnn|2020|1\n5,5||2",
         ] {
-            assert_eq!(good(text, "id", "name"), expected, "{text:?}");
+            assert_eq!(read_valid(text, "id", "name"), expected, "{text:?}");
         }
         assert_eq!(
-            good("id;name;\n1;Ann \"A\";\n", "id", ""),
+            read_valid("id;name;\n1;Ann \"A\";\n", "id", ""),
             pairs(&[("1", r#"{"id":"1","name":"Ann \"A\""}"#)])
         );
-        assert_eq!(good("id\na;b\n", " id", "id"), pairs(&[("a;b", "a;b")]));
-        assert_eq!(good("id,name\n", "id", "name"), []);
+        assert_eq!(read_valid("id\na;b\n", " id", "id"), pairs(&[("a;b", "a;b")]));
+        assert_eq!(read_valid("id,name\n", "id", "name"), []);
     }
 
     #[test]
-    fn what_is_ambiguous_is_refused_by_line_and_value() {
+    fn ambiguous_rows_are_rejected_with_line_and_value() {
         let name_is_value = columns("id", "name");
         for (text, expected) in [
             (

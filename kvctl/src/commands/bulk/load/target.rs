@@ -26,9 +26,13 @@ impl Target {
         let clock_offset_ms = view.observed_at_ms.wrapping_sub(local_ms) as i64;
         let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         let keyspace = keyspaces.find(|keyspace| keyspace.name == name).ok_or_else(|| {
-            Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("keyspace {name} does not exist"))
-                .state("nothing was loaded")
-                .advice("kvctl keyspaces list")
+            Failure::new(
+                Exit::NotFound,
+                "KEYSPACE_UNKNOWN",
+                format!("keyspace {name} does not exist"),
+            )
+            .state("nothing was loaded")
+            .advice("kvctl keyspaces list")
         })?;
         Ok(Self { keyspace, clock_offset_ms })
     }

@@ -4,9 +4,9 @@ use super::Member;
 use super::set::Set;
 use crate::args::WriteQuorum;
 use crate::commands::data::delete;
-use crate::commands::data::put::{request_id, strict};
+use crate::commands::data::put::{request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -34,7 +34,7 @@ const SHOWN_MAX: usize = 10;
 
 /// The JSON output of `sadd` and `srem`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Changed {
+pub(crate) struct SetChangeOutput {
     schema: &'static str,
     set: String,
     set_b64: String,
@@ -44,16 +44,16 @@ pub(crate) struct Changed {
 }
 
 /// A request to add members to a set or to remove them from it.
-pub(super) struct Change<'a> {
+pub(super) struct SetChange<'a> {
     pub settings: &'a Settings,
     pub connection: &'a Connection,
     pub set: Set,
-    pub what: What,
+    pub action: SetAction,
     pub quorum: WriteQuorum,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum What {
+pub(super) enum SetAction {
     /// Adds members with this TTL. 0 means no expiry, and `None` selects the keyspace's default.
     Add {
         ttl_ms: Option<u64>,
@@ -64,17 +64,17 @@ pub(super) enum What {
 /// The outcome for each key of a batch, or the error that failed the whole batch.
 type Outcomes = Result<Vec<Result<(), Failure>>, Failure>;
 
-impl Change<'_> {
+impl SetChange<'_> {
     /// Applies the change and reports any failures.
-    pub(super) async fn make(self, keys: BTreeSet<Bytes>) -> Result<Exit, Failure> {
+    pub(super) async fn apply(self, keys: BTreeSet<Bytes>) -> Result<Exit, Failure> {
         let keys = Vec::from_iter(keys);
-        let (mut rest, mut done, mut failed) = (&keys[..], 0, Failed::default());
+        let (mut rest, mut done, mut failed) = (&keys[..], 0, FailureGroups::default());
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(BATCH.min(rest.len()));
             let mut is_progressing = false;
-            let outcomes = match self.what {
-                What::Add { ttl_ms } => self.add(batch, ttl_ms).await,
-                What::Remove => self.remove(batch).await,
+            let outcomes = match self.action {
+                SetAction::Add { ttl_ms } => self.add(batch, ttl_ms).await,
+                SetAction::Remove => self.remove(batch).await,
             };
             match outcomes {
                 Ok(outcomes) => {
@@ -101,11 +101,11 @@ impl Change<'_> {
         if done > 0 {
             self.report(done)?;
         }
-        Ok(Exit::of_many(done as u64, &failed.report(self.settings, &self.set)))
+        Ok(Exit::from_outcomes(done as u64, &failed.report(self.settings, &self.set)))
     }
 
     async fn add(&self, keys: &[Bytes], ttl_ms: Option<u64>) -> Outcomes {
-        let with_values = self.with_values(keys).await?;
+        let with_values = self.keys_with_values(keys).await?;
         let mut puts = Vec::with_capacity(keys.len());
         for key in keys.iter().filter(|key| !with_values.contains(*key)) {
             puts.push(PutRequest {
@@ -115,7 +115,7 @@ impl Change<'_> {
                 // remove.
                 replace: true,
                 w: self.quorum.w,
-                strict: strict(&self.quorum),
+                strict: strict_override(&self.quorum),
                 ttl_ms,
                 request_id: request_id()?,
                 ..PutRequest::default()
@@ -124,7 +124,7 @@ impl Change<'_> {
         let was_sent = AtomicBool::new(false);
         let reply = self
             .connection
-            .call("sadd", Kind::Write, |budget| {
+            .call("sadd", RetryPolicy::Write, |budget| {
                 let retry = was_sent.swap(true, Ordering::Relaxed);
                 let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
                 PutManyRequest { puts, timeout_ms: server_ms(budget) }
@@ -132,21 +132,21 @@ impl Change<'_> {
             .await?;
         let mut outcomes = reply.outcomes.into_iter().map(outcome);
         let outcome = |key: &Bytes| match with_values.contains(key) {
-            true => Err(has_value(key)),
-            false => {
-                outcomes.next().unwrap_or_else(|| Err(Failure::internal("the batch response is missing a put outcome")))
-            }
+            true => Err(value_exists_error(key)),
+            false => outcomes.next().unwrap_or_else(|| {
+                Err(Failure::internal("the batch response is missing a put outcome"))
+            }),
         };
         Ok(keys.iter().map(outcome).collect())
     }
 
     /// Returns the keys that have a non-empty value, which an add would overwrite.
-    async fn with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
+    async fn keys_with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let (mut rest, mut found) = (keys, HashSet::new());
         while !rest.is_empty() {
             let reply = self
                 .connection
-                .call("sadd", Kind::Read, |budget| GetManyRequest {
+                .call("sadd", RetryPolicy::Read, |budget| GetManyRequest {
                     keyspace: self.settings.keyspace.clone(),
                     keys: rest.to_vec(),
                     r: None,
@@ -154,8 +154,8 @@ impl Change<'_> {
                 })
                 .await?;
             // A reply may cover only some of the keys, but always at least one.
-            let (told, later) = rest.split_at(reply.outcomes.len().clamp(1, rest.len()));
-            for (key, outcome) in told.iter().zip(reply.outcomes) {
+            let (answered, later) = rest.split_at(reply.outcomes.len().clamp(1, rest.len()));
+            for (key, outcome) in answered.iter().zip(reply.outcomes) {
                 // Add an unreadable member anyway, just as a put proceeds without a successful
                 // read.
                 if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
@@ -175,7 +175,7 @@ impl Change<'_> {
                 key: key.clone(),
                 replace: true,
                 w: self.quorum.w,
-                strict: strict(&self.quorum),
+                strict: strict_override(&self.quorum),
                 ..DeleteRequest::default()
             };
             delete::send(self.settings, self.connection, delete)
@@ -190,11 +190,11 @@ impl Change<'_> {
         if !self.settings.format.is_json() {
             return Ok(());
         }
-        let schema = match self.what {
-            What::Add { .. } => "kvctl.sadd/v1",
-            What::Remove => "kvctl.srem/v1",
+        let schema = match self.action {
+            SetAction::Add { .. } => "kvctl.sadd/v1",
+            SetAction::Remove => "kvctl.srem/v1",
         };
-        let changed = Changed {
+        let changed = SetChangeOutput {
             schema,
             set: key::show(self.set.name()),
             set_b64: value::base64(self.set.name()),
@@ -209,14 +209,14 @@ fn outcome(put: PutOutcome) -> Result<(), Failure> {
     match put.outcome {
         Some(put_outcome::Outcome::Stored(_)) => Ok(()),
         Some(put_outcome::Outcome::Failed(detail)) => {
-            Err(Failure::of_status(&proto::error::status(&detail), "sadd"))
+            Err(Failure::from_status(&proto::error::status(&detail), "sadd"))
         }
         None => Err(Failure::internal("the batch response is missing a put outcome")),
     }
 }
 
-fn has_value(key: &[u8]) -> Failure {
-    let typed = key::typed(key);
+fn value_exists_error(key: &[u8]) -> Failure {
+    let typed = key::shell_argument(key);
     Failure::new(Exit::Conflict, "VALUE_EXISTS", format!("{} already has a value", key::show(key)))
         .why("set members have empty values, so adding this member would overwrite the value")
         .state("the key was not changed")
@@ -225,9 +225,9 @@ fn has_value(key: &[u8]) -> Failure {
 
 /// Failures grouped by error code, each with the affected keys.
 #[derive(Default)]
-struct Failed(Vec<(Failure, Vec<Bytes>)>);
+struct FailureGroups(Vec<(Failure, Vec<Bytes>)>);
 
-impl Failed {
+impl FailureGroups {
     fn add(&mut self, failure: Failure, keys: &[Bytes]) {
         match self.0.iter_mut().find(|(known, _)| known.code() == failure.code()) {
             Some((_, of)) => of.extend_from_slice(keys),
@@ -243,18 +243,22 @@ impl Failed {
 
     fn report(self, settings: &Settings, set: &Set) -> Vec<Exit> {
         let report = |(failure, keys): (Failure, Vec<Bytes>)| {
-            let members = keys.iter().map(|key| Member::of(set.member(key)));
+            let members = keys.iter().map(|key| Member::from_bytes(set.member(key)));
             let members: Vec<Member> = members.collect();
             let failure = failure.field("members", json!(members));
-            let failure = if members.len() > 1 { failure.lines(shown(&members)) } else { failure };
-            failure.report(settings.shape())
+            let failure = if members.len() > 1 {
+                failure.lines(list_failed_members(&members))
+            } else {
+                failure
+            };
+            failure.report(settings.error_format())
         };
         self.0.into_iter().map(report).collect()
     }
 }
 
 /// Lists the first few failed members, one per line.
-fn shown(members: &[Member]) -> Vec<String> {
+fn list_failed_members(members: &[Member]) -> Vec<String> {
     let mut lines = vec![format!("{} members failed with this error:", members.len())];
     lines.extend(members.iter().take(SHOWN_MAX).map(|it| it.member.clone()));
     if members.len() > SHOWN_MAX {

@@ -29,11 +29,11 @@ impl Set {
         connection: &Connection,
         name: &OsStr,
     ) -> Result<Self, Failure> {
-        let mark = mark(&connection.view().await?, &settings.keyspace)?;
-        Self::named(name.as_bytes(), &mark)
+        let mark = group_delimiter(&connection.view().await?, &settings.keyspace)?;
+        Self::new(name.as_bytes(), &mark)
     }
 
-    fn named(name: &[u8], mark: &str) -> Result<Self, Failure> {
+    fn new(name: &[u8], mark: &str) -> Result<Self, Failure> {
         if name.is_empty() {
             return Err(Failure::usage("a set name must not be empty")
                 .why("an empty argument often comes from an unset shell variable"));
@@ -80,7 +80,7 @@ impl Set {
 }
 
 /// Returns the key group delimiter of a keyspace.
-fn mark(view: &ClusterView, name: &str) -> Result<String, Failure> {
+fn group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
     let keyspaces = || view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let has_groups = |keyspace: &&Keyspace| !keyspace.group_by.is_empty();
     let copies = match view.nodes.len() {
@@ -96,7 +96,9 @@ fn mark(view: &ClusterView, name: &str) -> Result<String, Failure> {
         return Ok(keyspace.group_by.clone());
     }
     let advice = match keyspaces().find(has_groups) {
-        Some(other) => format!("run the command with --keyspace {}\n{}", other.name, create("NAME")),
+        Some(other) => {
+            format!("run the command with --keyspace {}\n{}", other.name, create("NAME"))
+        }
         None => format!("{}\nthen run the command with --keyspace sets", create("sets")),
     };
     Err(Failure::usage(format!("keyspace {name} does not support sets"))
@@ -110,7 +112,9 @@ async fn read(path: &Path) -> Result<Vec<u8>, Failure> {
         true => tokio::io::stdin().read_to_end(&mut bytes).await.map(|_| bytes),
         false => tokio::fs::read(path).await,
     };
-    read.map_err(|error| Failure::usage(format!("failed to read members from {}: {error}", path.display())))
+    read.map_err(|error| {
+        Failure::usage(format!("failed to read members from {}: {error}", path.display()))
+    })
 }
 
 /// Splits a file into members, ignoring empty lines and trailing `\r` characters.
@@ -126,25 +130,28 @@ mod tests {
     use proto::v1::KeyspaceView;
 
     #[test]
-    fn a_key_is_of_one_set_whatever_is_in_its_member() {
-        let set = Set::named(b"tags", "/").unwrap();
+    fn member_may_contain_the_delimiter_but_set_name_may_not() {
+        let set = Set::new(b"tags", "/").unwrap();
         assert_eq!((set.name(), &set.prefix()[..]), (&b"tags"[..], &b"tags/"[..]));
         assert_eq!(set.member(b"tags/a/b"), b"a/b");
-        let instead = |name: &[u8], mark| Set::named(name, mark).unwrap_err().explained();
+        let instead = |name: &[u8], mark| Set::new(name, mark).unwrap_err().details();
         for (name, mark, other) in [("a/b", "/", "a:b"), ("a/", "/", "a"), ("a:b", ":", "a-b")] {
-            let said = serde_json::to_value(instead(name.as_bytes(), mark)).unwrap();
-            assert_eq!(said["help"], format!("use a name without the delimiter, such as {other}"));
+            let explained = serde_json::to_value(instead(name.as_bytes(), mark)).unwrap();
+            assert_eq!(
+                explained["help"],
+                format!("use a name without the delimiter, such as {other}")
+            );
         }
     }
 
     #[test]
-    fn a_file_has_a_member_in_each_line_that_is_not_empty() {
+    fn each_non_empty_line_is_a_member() {
         let members: Vec<Vec<u8>> = lines(b"a\r\n\n b \n\r\nc").collect();
         assert_eq!(members, [&b"a"[..], b" b ", b"c"]);
     }
 
     #[test]
-    fn a_keyspace_has_sets_if_its_keys_lie_in_groups() {
+    fn sets_require_a_keyspace_with_key_groups() {
         let keyspace = |(name, group_by): (&str, &str)| KeyspaceView {
             keyspace: Some(Keyspace {
                 name: name.into(),
@@ -155,8 +162,8 @@ mod tests {
         };
         let keyspaces = [("default", ""), ("sets", ":")].map(keyspace).into();
         let view = ClusterView { keyspaces, ..ClusterView::default() };
-        assert_eq!(mark(&view, "sets").unwrap(), ":");
-        assert_eq!(mark(&view, "default").unwrap_err().exit, Exit::Usage);
-        assert_eq!(mark(&view, "none").unwrap_err().exit, Exit::NotFound);
+        assert_eq!(group_delimiter(&view, "sets").unwrap(), ":");
+        assert_eq!(group_delimiter(&view, "default").unwrap_err().exit, Exit::Usage);
+        assert_eq!(group_delimiter(&view, "none").unwrap_err().exit, Exit::NotFound);
     }
 }

@@ -2,13 +2,13 @@
 //! their responses by ID. Traffic on the request link determines whether the peer is usable. The
 //! bulk link only carries calls.
 
-use super::messages::{self, Ended, Receiving, Sending};
+use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{exchange, levels, witness};
 use crate::node::Node;
-use crate::node::lane::{Lane, Sent, Unanswered, Waiting};
+use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
-use kvd_core::membership::start::{Verdict, judge};
+use kvd_core::membership::start::{StartCheck, check_start};
 use kvd_runtime::clock;
 use proto::MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
@@ -29,12 +29,12 @@ use tonic::transport::Endpoint;
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const BEAT_EVERY: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A heartbeat is sent immediately if calls are outstanding and nothing has been received for this
 /// long.
-const ASK_AFTER: Duration = Duration::from_millis(200);
+const PROBE_AFTER: Duration = Duration::from_millis(200);
 
 /// The peer is marked unusable, until it next responds, if nothing has been received for this long
 /// while a heartbeat is unanswered or a send is blocked. Other unanswered calls do not count,
@@ -48,64 +48,64 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// Time to keep reading after a write fails, because the peer's reason for closing may still be in
 /// transit.
-const LAST_WORD_MAX: Duration = Duration::from_millis(100);
+const CLOSE_REASON_WAIT: Duration = Duration::from_millis(100);
 
 /// Maximum idle time on a bulk link before an empty keepalive message is sent.
-const SAY_SOMETHING_EVERY: Duration = Duration::from_secs(3);
+const BULK_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Delay between attempts to open a replacement connection. The old connection stays in use in the
 /// meantime.
-const SUCCESSOR_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REPLACEMENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Time that calls on a replaced connection get to receive their responses.
-const FINISH_MAX: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The call ID of every heartbeat. Only one is in flight at a time, and no caller waits for it.
-const BEAT_ID: u64 = 0;
+const HEARTBEAT_ID: u64 = 0;
 
 /// An established connection to a peer.
 pub(super) struct Connection {
-    requests: Sending<LinkRequest>,
-    replies: Receiving<LinkReply>,
+    requests: LinkSender<LinkRequest>,
+    replies: LinkReceiver<LinkReply>,
 }
 
 /// Timestamps of recent activity on a connection, used to detect a silent peer.
-struct Signs {
+struct LinkActivity {
     /// The time of the last message from the peer, or of connecting if there has been none.
-    heard: Instant,
-    ever_heard: bool,
+    last_received: Instant,
+    ever_received: bool,
     /// The time at which the unanswered heartbeat was sent.
-    beat_pending: Option<Instant>,
-    last_beat: Option<Instant>,
+    heartbeat_pending_since: Option<Instant>,
+    last_heartbeat: Option<Instant>,
     /// The time at which the send that is currently in progress began.
-    sending: Option<Instant>,
+    sending_since: Option<Instant>,
     /// The time at which the last message was sent.
-    said: Instant,
+    last_sent: Instant,
     /// The send time of the most recent call that timed out.
-    given_up: Option<Instant>,
+    last_timed_out: Option<Instant>,
 }
 
-impl Signs {
+impl LinkActivity {
     fn new(now: Instant) -> Self {
         Self {
-            heard: now,
-            ever_heard: false,
-            beat_pending: None,
-            last_beat: None,
-            sending: None,
-            said: now,
-            given_up: None,
+            last_received: now,
+            ever_received: false,
+            heartbeat_pending_since: None,
+            last_heartbeat: None,
+            sending_since: None,
+            last_sent: now,
+            last_timed_out: None,
         }
     }
 }
 
 /// The way in which a link ended.
-pub(super) enum End {
+pub(super) enum LinkOutcome {
     /// The link failed. Holds the reason, and whether the peer ever responded on it.
-    Broke(String, bool),
+    Failed(String, bool),
     /// The link was replaced by this connection. Calls already sent still receive their responses
     /// on the old one.
-    Succeeded(Box<Connection>),
+    Replaced(Box<Connection>),
 }
 
 /// The state of one outbound connection over its lifetime.
@@ -113,9 +113,9 @@ pub(super) struct Link {
     node: Arc<Node>,
     peer: Arc<Peer>,
     lane: Lane,
-    sent: Sent,
-    signs: Mutex<Signs>,
-    beat_wanted: Notify,
+    sent: PendingCalls,
+    activity: Mutex<LinkActivity>,
+    heartbeat_due: Notify,
 }
 
 impl Link {
@@ -125,9 +125,9 @@ impl Link {
             node: Arc::clone(node),
             peer: Arc::clone(peer),
             lane,
-            sent: Sent::new(lane, BEAT_ID + 1),
-            signs: Mutex::new(Signs::new(clock::now())),
-            beat_wanted: Notify::new(),
+            sent: PendingCalls::new(lane, HEARTBEAT_ID + 1),
+            activity: Mutex::new(LinkActivity::new(clock::now())),
+            heartbeat_due: Notify::new(),
         }
     }
 
@@ -136,29 +136,33 @@ impl Link {
     /// The three run concurrently. If reading waited for writing, two nodes could deadlock, each
     /// waiting for the other to read its responses. If monitoring waited for writing, a peer that
     /// stops reading would never be detected.
-    pub(super) async fn drive(self, connection: Connection, waiting: &mut Waiting) -> End {
+    pub(super) async fn drive(
+        self,
+        connection: Connection,
+        waiting: &mut CallReceiver,
+    ) -> LinkOutcome {
         let Connection { mut requests, mut replies } = connection;
         let why = tokio::select! {
             why = self.read(&mut replies) => why,
             () = async {
                 self.write(&mut requests, waiting).await;
-                tokio::time::sleep(LAST_WORD_MAX).await;
+                tokio::time::sleep(CLOSE_REASON_WAIT).await;
             } => "closed the connection".to_owned(),
-            why = self.watch() => why,
-            next = self.successor() => {
+            why = self.monitor() => why,
+            next = self.connect_replacement() => {
                 let node = Arc::clone(&self.node);
-                node.spawn(self.finish(requests, replies));
-                return End::Succeeded(Box::new(next));
+                node.spawn(self.drain(requests, replies));
+                return LinkOutcome::Replaced(Box::new(next));
             }
         };
-        self.sent.lose(&why);
-        let ever_heard = lock(&self.signs).ever_heard;
-        End::Broke(why, ever_heard)
+        self.sent.fail_all(&why);
+        let ever_received = lock(&self.activity).ever_received;
+        LinkOutcome::Failed(why, ever_received)
     }
 
     /// Opens a replacement connection when this one reaches its maximum age or the certificates are
     /// reloaded.
-    async fn successor(&self) -> Connection {
+    async fn connect_replacement(&self) -> Connection {
         let security = &self.node.security;
         let reloaded = async {
             match security.tls.as_ref().map(|tls| tls.reloads()) {
@@ -175,34 +179,42 @@ impl Link {
                 Ok(next) => return next,
                 Err(refused) => {
                     let why = refused.why;
-                    tracing::debug!(why, "failed to open a replacement connection to {}; retrying", self.node.name_of(self.peer.uid));
+                    tracing::debug!(
+                        why,
+                        "failed to open a replacement connection to {}; retrying",
+                        self.node.name_of(self.peer.uid)
+                    );
                 }
             }
-            tokio::time::sleep(SUCCESSOR_AGAIN_AFTER).await;
+            tokio::time::sleep(REPLACEMENT_RETRY_DELAY).await;
         }
     }
 
     /// Waits for the responses to outstanding calls on a replaced connection. `requests` stays open
     /// in the meantime, because the peer would otherwise assume that this node has disconnected.
-    async fn finish(self, mut requests: Sending<LinkRequest>, mut replies: Receiving<LinkReply>) {
+    async fn drain(
+        self,
+        mut requests: LinkSender<LinkRequest>,
+        mut replies: LinkReceiver<LinkReply>,
+    ) {
         let answered = async {
             requests.finish().await;
-            let mut look = tokio::time::interval(LOOK_EVERY);
-            while self.sent.look().oldest.is_some() {
-                look.tick().await;
+            let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+            while self.sent.prune().oldest.is_some() {
+                ticker.tick().await;
             }
             "connection replaced".to_owned()
         };
         let why = tokio::select! {
             why = self.read(&mut replies) => why,
             why = answered => why,
-            () = tokio::time::sleep(FINISH_MAX) => "did not respond before the replaced connection was closed".to_owned(),
+            () = tokio::time::sleep(DRAIN_TIMEOUT) => "did not respond before the replaced connection was closed".to_owned(),
         };
-        self.sent.lose(&why);
+        self.sent.fail_all(&why);
         drop(requests);
     }
 
-    async fn read(&self, replies: &mut Receiving<LinkReply>) -> String {
+    async fn read(&self, replies: &mut LinkReceiver<LinkReply>) -> String {
         loop {
             match replies.next().await {
                 Ok(Some(reply)) => {
@@ -216,30 +228,30 @@ impl Link {
                         return format!("{}: {}", refused.what, refused.why);
                     }
                     if self.lane == Lane::Requests
-                        && let Err(why) = self.hear(&stamp).await
+                        && let Err(why) = self.handle_start_report(&stamp).await
                     {
                         return why;
                     }
                     {
-                        let mut signs = lock(&self.signs);
-                        if !signs.ever_heard {
-                            self.node.layouts.was_removed_by(self.peer.uid, false);
+                        let mut activity = lock(&self.activity);
+                        if !activity.ever_received {
+                            self.node.layouts.set_removed_by(self.peer.uid, false);
                         }
-                        (signs.heard, signs.ever_heard) = (clock::now(), true);
-                        if reply.answers.iter().any(|answer| answer.id == BEAT_ID) {
-                            signs.beat_pending = None;
+                        (activity.last_received, activity.ever_received) = (clock::now(), true);
+                        if reply.answers.iter().any(|answer| answer.id == HEARTBEAT_ID) {
+                            activity.heartbeat_pending_since = None;
                         }
                     }
                     if self.lane == Lane::Requests {
-                        self.peer.came_up();
-                        self.peer.names_layout(&stamp);
+                        self.peer.mark_responsive();
+                        self.peer.record_layout(&stamp);
                     }
-                    reply.answers.into_iter().for_each(|answer| self.sent.settle(answer));
+                    reply.answers.into_iter().for_each(|answer| self.sent.complete(answer));
                 }
                 Ok(None) => return "closed the connection".to_owned(),
                 Err(status) => {
-                    if says_removed(&status) {
-                        self.node.layouts.was_removed_by(self.peer.uid, true);
+                    if is_removed_error(&status) {
+                        self.node.layouts.set_removed_by(self.peer.uid, true);
                     }
                     return status_text(&status);
                 }
@@ -248,31 +260,31 @@ impl Link {
     }
 
     /// Acts on the peer's report of whether this node has lost starts or data.
-    async fn hear(&self, stamp: &Stamp) -> Result<(), String> {
+    async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
-            let who = self.node.name_of(self.peer.uid);
-            witness::forgot(&self.node, &who, stamp.forgot_starts).await;
+            let peer_name = self.node.name_of(self.peer.uid);
+            witness::on_lost_starts(&self.node, &peer_name, stamp.forgot_starts).await;
             return Err("has seen a later start of this node".into());
         }
         if stamp.forgot_data {
-            let who = self.node.name_of(self.peer.uid);
-            witness::forgot_data(&self.node, &who).await;
+            let peer_name = self.node.name_of(self.peer.uid);
+            witness::on_lost_data(&self.node, &peer_name).await;
             return Err("has seen writes that this node no longer has".into());
         }
-        if !self.peer.confirms() {
-            witness::confirmed(&self.node);
+        if !self.peer.mark_confirmed() {
+            witness::on_peer_confirmed(&self.node);
         }
         Ok(())
     }
 
     /// Sends queued calls and heartbeats. Returns when a send fails.
-    async fn write(&self, requests: &mut Sending<LinkRequest>, waiting: &mut Waiting) {
+    async fn write(&self, requests: &mut LinkSender<LinkRequest>, waiting: &mut CallReceiver) {
         loop {
             let mut batch = Vec::new();
             tokio::select! {
-                () = waiting.some() => {}
-                () = self.beat_wanted.notified() => match self.lane {
-                    Lane::Requests => batch.push(self.beat()),
+                () = waiting.wait_for_calls() => {}
+                () = self.heartbeat_due.notified() => match self.lane {
+                    Lane::Requests => batch.push(self.heartbeat_call()),
                     Lane::Bulk if self.send(requests, Vec::new()).await => continue,
                     Lane::Bulk => return,
                 }
@@ -294,34 +306,39 @@ impl Link {
         }
     }
 
-    fn beat(&self) -> Call {
-        let beat = self.node.beat();
-        let mut signs = lock(&self.signs);
-        signs.last_beat = Some(clock::now());
-        signs.beat_pending.get_or_insert_with(clock::now);
+    fn heartbeat_call(&self) -> Call {
+        let beat = self.node.heartbeat();
+        let mut activity = lock(&self.activity);
+        activity.last_heartbeat = Some(clock::now());
+        activity.heartbeat_pending_since.get_or_insert_with(clock::now);
         let deadline_ms = SILENT_AFTER.as_millis() as u32;
-        Call { id: BEAT_ID, deadline_ms, trace: None, body: Some(call::Body::Beat(Box::new(beat))) }
+        Call {
+            id: HEARTBEAT_ID,
+            deadline_ms,
+            trace: None,
+            body: Some(call::Body::Beat(Box::new(beat))),
+        }
     }
 
-    async fn send(&self, requests: &mut Sending<LinkRequest>, calls: Vec<Call>) -> bool {
+    async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let stamp = Some(self.node.stamp(&cluster, self.peer.uid));
-        lock(&self.signs).sending = Some(clock::now());
+        lock(&self.activity).sending_since = Some(clock::now());
         let sent = requests.send(LinkRequest { stamp, calls, bulk: self.lane == Lane::Bulk }).await;
-        let mut signs = lock(&self.signs);
-        (signs.sending, signs.said) = (None, clock::now());
+        let mut activity = lock(&self.activity);
+        (activity.sending_since, activity.last_sent) = (None, clock::now());
         sent
     }
 
-    async fn watch(&self) -> String {
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    async fn monitor(&self) -> String {
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            look.tick().await;
-            let unanswered = self.sent.look();
+            ticker.tick().await;
+            let unanswered = self.sent.prune();
             let broken = match self.lane {
-                Lane::Requests => self.judge(unanswered),
-                Lane::Bulk => self.judge_bulk(unanswered),
+                Lane::Requests => self.check_request_link(unanswered),
+                Lane::Bulk => self.check_bulk_link(unanswered),
             };
             if let Err(why) = broken {
                 return why;
@@ -331,24 +348,26 @@ impl Link {
 
     /// Checks the request link for silence, schedules heartbeats, and starts a layout exchange if
     /// needed.
-    fn judge(&self, unanswered: Unanswered) -> Result<(), String> {
-        let signs = lock(&self.signs);
-        let silent = signs.heard.elapsed();
+    fn check_request_link(&self, unanswered: PendingSummary) -> Result<(), String> {
+        let activity = lock(&self.activity);
+        let silent = activity.last_received.elapsed();
         if silent > SILENT_AFTER {
             return Err(format!("did not respond for {} s", SILENT_AFTER.as_secs()));
         }
-        let for_long =
+        let is_overdue =
             |since: Option<Instant>| since.is_some_and(|at| at.elapsed() > SUSPECT_AFTER);
-        if silent > SUSPECT_AFTER && (for_long(signs.beat_pending) || for_long(signs.sending)) {
-            self.peer.fell_silent(SUSPECT_AFTER);
+        if silent > SUSPECT_AFTER
+            && (is_overdue(activity.heartbeat_pending_since) || is_overdue(activity.sending_since))
+        {
+            self.peer.mark_silent(SUSPECT_AFTER);
         }
-        let due = signs.last_beat.is_none_or(|at| at.elapsed() >= BEAT_EVERY);
-        let ask = silent > ASK_AFTER
-            && unanswered.oldest.is_some_and(|since| since.elapsed() > ASK_AFTER);
-        if due || (ask && signs.beat_pending.is_none()) {
-            self.beat_wanted.notify_one();
+        let due = activity.last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
+        let should_probe = silent > PROBE_AFTER
+            && unanswered.oldest.is_some_and(|since| since.elapsed() > PROBE_AFTER);
+        if due || (should_probe && activity.heartbeat_pending_since.is_none()) {
+            self.heartbeat_due.notify_one();
         }
-        drop(signs);
+        drop(activity);
         self.exchange_layouts();
         Ok(())
     }
@@ -356,15 +375,18 @@ impl Link {
     /// Checks the bulk link for silence. Silence alone is normal here, because some calls wait for
     /// a checkpoint and there are no heartbeats. The link is stuck only if a call timed out and
     /// nothing has been received since that call was sent.
-    fn judge_bulk(&self, unanswered: Unanswered) -> Result<(), String> {
-        let mut signs = lock(&self.signs);
-        if signs.said.elapsed() >= SAY_SOMETHING_EVERY {
-            self.beat_wanted.notify_one();
+    fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
+        let mut activity = lock(&self.activity);
+        if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
+            self.heartbeat_due.notify_one();
         }
-        signs.given_up = signs.given_up.max(unanswered.expired);
-        let in_vain = signs.given_up.is_some_and(|sent| sent > signs.heard);
-        match in_vain && signs.heard.elapsed() > SILENT_AFTER {
-            true => Err(format!("did not respond for {} s", signs.heard.elapsed().as_secs())),
+        activity.last_timed_out = activity.last_timed_out.max(unanswered.expired);
+        let has_timed_out =
+            activity.last_timed_out.is_some_and(|sent| sent > activity.last_received);
+        match has_timed_out && activity.last_received.elapsed() > SILENT_AFTER {
+            true => {
+                Err(format!("did not respond for {} s", activity.last_received.elapsed().as_secs()))
+            }
             false => Ok(()),
         }
     }
@@ -373,7 +395,7 @@ impl Link {
     /// this ran only when the difference first appeared, one failed exchange would leave the two
     /// nodes diverged permanently.
     fn exchange_layouts(&self) {
-        let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history()) else {
+        let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history_digest()) else {
             return;
         };
         let differs = theirs != cluster.digest;
@@ -398,18 +420,20 @@ fn check_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
         }
         // Ignore responses from a peer that runs on an older copy of its data and does not know it
         // yet. It is informed over its own outbound link.
-        _ => match start_from_wire(stamp.start.as_ref()).map(|told| judge(peer.seen(), told)) {
-            Some(Verdict::Forgotten(_)) => {
+        _ => match start_from_wire(stamp.start.as_ref())
+            .map(|reported| check_start(peer.latest_start(), reported))
+        {
+            Some(StartCheck::RolledBack(_)) => {
                 Err("is running on an older copy of its data directory".into())
             }
-            Some(Verdict::ForgottenData) => Err("has lost writes that were on its disk".into()),
-            Some(Verdict::Newer | Verdict::Known) | None => Ok(()),
+            Some(StartCheck::LostWrites) => Err("has lost writes that were on its disk".into()),
+            Some(StartCheck::Newer | StartCheck::Known) | None => Ok(()),
         },
     }
 }
 
 /// An error in opening a link to a peer.
-pub(super) struct Unconnected {
+pub(super) struct ConnectError {
     /// A short description of the error.
     pub why: String,
     /// Whether the peer is running but blank, because it missed its invitation to the cluster.
@@ -417,26 +441,26 @@ pub(super) struct Unconnected {
 }
 
 /// Returns whether a peer's error reports that this node was removed from the cluster.
-fn says_removed(status: &Status) -> bool {
+fn is_removed_error(status: &Status) -> bool {
     proto::error::detail(status).is_some_and(|detail| detail.code() == ErrorCode::Removed)
 }
 
-impl From<String> for Unconnected {
+impl From<String> for ConnectError {
     fn from(why: String) -> Self {
         Self { why, blank: false }
     }
 }
 
 /// Connects to a peer.
-pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Unconnected> {
+pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, ConnectError> {
     let dial = node.security.dial(address);
     let connecting = async {
-        match connect_plainly(&dial, address).await? {
+        match connect_native(&dial, address).await? {
             Some(connection) => Ok(connection),
             // The peer is an older version that supports only gRPC links, or it requires TLS and
             // will report that over gRPC.
             None => {
-                let connection = connect_by_grpc(&dial, address).await?;
+                let connection = connect_grpc(&dial, address).await?;
                 tracing::info!(
                     address,
                     "peer runs an older kvd version; falling back to the slower gRPC link"
@@ -452,55 +476,56 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Un
 }
 
 /// Connects using the native link framing. Returns `None` if the peer does not support it.
-async fn connect_plainly(dial: &Dial, address: &str) -> Result<Option<Connection>, Unconnected> {
-    let stream = dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| plain(&error.why))?;
+async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>, ConnectError> {
+    let stream =
+        dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| normalize_error(&error.why))?;
     let (mut reader, mut writer) = messages::split(stream, &[]);
     let greeted = async {
-        writer.greet().await?;
-        reader.greeted().await
+        writer.send_greeting().await?;
+        reader.read_greeting().await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, greeted).await {
         Ok(Ok(true)) => {
-            let (requests, replies) = (Sending::Plain(writer), Receiving::Plain(reader));
+            let (requests, replies) = (LinkSender::Native(writer), LinkReceiver::Native(reader));
             Ok(Some(Connection { requests, replies }))
         }
         Ok(Ok(false)) => Ok(None),
-        Ok(Err(Ended::Refused(why))) => Err(refused(&proto::error::status(&why))),
-        Ok(Err(Ended::Lost(error))) => Err(plain(&proto::tls::words(&error)).into()),
+        Ok(Err(FrameError::Refused(why))) => Err(connect_error(&proto::error::status(&why))),
+        Ok(Err(FrameError::Lost(error))) => Err(normalize_error(&proto::tls::words(&error)).into()),
         Err(_) => Err(format!("did not respond within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     }
 }
 
-async fn connect_by_grpc(dial: &Dial, address: &str) -> Result<Connection, Unconnected> {
+async fn connect_grpc(dial: &Dial, address: &str) -> Result<Connection, ConnectError> {
     let windows = |endpoint: Endpoint| {
         endpoint
             .initial_stream_window_size(4 * 1024 * 1024)
             .initial_connection_window_size(8 * 1024 * 1024)
     };
     let channel = dial.channel(address, CONNECT_TIMEOUT, windows).await;
-    let channel = channel.map_err(|refused| plain(&refused.why))?;
+    let channel = channel.map_err(|refused| normalize_error(&refused.why))?;
     let (requests, outgoing) = mpsc::channel(4);
     let mut client = ReplicaClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     match client.link(ReceiverStream::new(outgoing).map_while(Result::ok)).await {
         Ok(replies) => {
-            let replies = Receiving::Grpc(replies.into_inner());
-            Ok(Connection { requests: Sending::Grpc(requests), replies })
+            let replies = LinkReceiver::Grpc(replies.into_inner());
+            Ok(Connection { requests: LinkSender::Grpc(requests), replies })
         }
-        Err(status) => Err(refused(&status)),
+        Err(status) => Err(connect_error(&status)),
     }
 }
 
-fn refused(status: &Status) -> Unconnected {
+fn connect_error(status: &Status) -> ConnectError {
     let blank = proto::error::detail(status).is_some_and(|d| d.code() == ErrorCode::Blank);
-    Unconnected { why: status_text(status), blank }
+    ConnectError { why: status_text(status), blank }
 }
 
 fn status_text(status: &Status) -> String {
     match proto::error::detail(status) {
         Some(detail) => format!("{}: {}", detail.what, detail.why),
-        None => plain(&match std::error::Error::source(status) {
+        None => normalize_error(&match std::error::Error::source(status) {
             Some(source) => root_cause(source),
             None => status.message().to_owned(),
         }),
@@ -509,7 +534,7 @@ fn status_text(status: &Status) -> String {
 
 /// Normalizes a transport error. The various messages for a disconnected peer all become
 /// "connection lost".
-fn plain(text: &str) -> String {
+fn normalize_error(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let gone = ["broken pipe", "connection reset", "stream closed", "connection error"];
     if gone.iter().any(|part| lower.contains(part)) {

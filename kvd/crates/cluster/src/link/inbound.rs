@@ -1,16 +1,16 @@
 //! The inbound side of a peer connection. It receives the peer's calls, passes them to a
 //! [`CallHandler`], and sends the responses in opportunistic batches.
 
-use super::messages::{self, Receiving, Sending};
+use super::messages::{self, LinkReceiver, LinkSender};
 use crate::membership::{levels, witness};
 use crate::node::wire::{is_same_start, start_from_wire};
 use crate::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::membership::start::Verdict;
+use kvd_core::membership::start::StartCheck;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::Stream;
-use kvd_net::listener::session::LinkCaller;
-use kvd_net::listener::slow::Part;
+use kvd_net::listener::session::InboundLink;
+use kvd_net::listener::slow::PeerCallSummary;
 use kvd_runtime::clock;
 use prost::Message;
 use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer};
@@ -39,26 +39,26 @@ const BULK_CALLS_MAX: usize = 256;
 const COORDINATED_MAX: usize = 1024;
 
 /// Maximum number of responses in one message.
-const BATCH_ANSWERS_MAX: usize = 64;
+const BATCH_RESPONSES_MAX: usize = 64;
 
 /// Size at which a batch of responses is sent without adding more.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 /// Maximum KiB of responses queued for one peer. At the limit, the node stops reading the peer's
 /// stream.
-const ANSWERS_KIB_MAX: usize = 64 * 1024;
+const RESPONSES_KIB_MAX: usize = 64 * 1024;
 
 /// Maximum KiB of responses queued on a peer's bulk link.
-const BULK_ANSWERS_KIB_MAX: usize = 16 * 1024;
+const BULK_RESPONSES_KIB_MAX: usize = 16 * 1024;
 
 /// A handler for calls from peers.
-pub trait Answers: Send + Sync + 'static {
+pub trait CallHandler: Send + Sync + 'static {
     /// Handles the calls in one message, responding immediately with
     /// [`InboundConnection::respond`], or with [`InboundConnection::spawn_call`] for calls that
     /// take time.
-    fn take(
+    fn handle_calls(
         &self,
-        link: &FarEnd,
+        link: &InboundConnection,
         cluster: &Cluster,
         stamp: &Stamp,
         calls: Vec<Call>,
@@ -66,25 +66,25 @@ pub trait Answers: Send + Sync + 'static {
 }
 
 /// Exchanges greetings and serves a peer link that uses the native framing instead of gRPC.
-pub async fn greet(
+pub async fn serve_native(
     node: Arc<Node>,
-    answers_it: Arc<impl Answers>,
-    LinkCaller { stream, heard, session }: LinkCaller<Stream>,
+    handler: Arc<impl CallHandler>,
+    InboundLink { stream, initial_bytes: heard, session }: InboundLink<Stream>,
 ) {
     let (mut reader, mut writer) = messages::split(Box::new(stream), &heard);
-    if !matches!(tokio::time::timeout(GREETING_MAX, reader.greeted()).await, Ok(Ok(true))) {
+    if !matches!(tokio::time::timeout(GREETING_MAX, reader.read_greeting()).await, Ok(Ok(true))) {
         return;
     }
     let may_link = match session.may_be_node() {
         true => node.cluster().map(drop),
-        false => Err(errors::no_node(&session.who())),
+        false => Err(errors::node_certificate_required(&session.describe())),
     };
     if let Err(refused) = may_link {
-        return Sending::<LinkReply>::Plain(writer).refuse(&refused).await;
+        return LinkSender::<LinkReply>::Native(writer).reject(&refused).await;
     }
-    session.carries_link();
-    if writer.greet().await.is_ok() {
-        serve(node, answers_it, Receiving::Plain(reader), Sending::Plain(writer)).await;
+    session.mark_as_link();
+    if writer.send_greeting().await.is_ok() {
+        serve(node, handler, LinkReceiver::Native(reader), LinkSender::Native(writer)).await;
     }
 }
 
@@ -92,116 +92,116 @@ pub async fn greet(
 /// its own limits, so load on one never blocks the other.
 pub async fn serve(
     node: Arc<Node>,
-    answers_it: Arc<impl Answers>,
-    calls: Receiving<LinkRequest>,
-    mut replies: Sending<LinkReply>,
+    handler: Arc<impl CallHandler>,
+    calls: LinkReceiver<LinkRequest>,
+    mut replies: LinkSender<LinkReply>,
 ) {
-    let mut calls = Calls::new(calls);
+    let mut calls = IncomingMessages::new(calls);
     let Some(first) = calls.next().await else { return };
     let from = first.stamp.as_ref().and_then(|stamp| Uid::from_slice(&stamp.uid)).unwrap_or(Uid(0));
     let (calls_max, answers_kib) = match first.bulk {
-        false => (CALLS_MAX, ANSWERS_KIB_MAX),
-        true => (BULK_CALLS_MAX, BULK_ANSWERS_KIB_MAX),
+        false => (CALLS_MAX, RESPONSES_KIB_MAX),
+        true => (BULK_CALLS_MAX, BULK_RESPONSES_KIB_MAX),
     };
     let (answers, waiting) = mpsc::channel(calls_max);
-    let link = FarEnd {
+    let link = InboundConnection {
         node: Arc::clone(&node),
         from,
         is_bulk: first.bulk,
-        answers,
+        responses: answers,
         calls_max,
-        calls_room: Arc::new(Semaphore::new(calls_max)),
-        answers_kib,
-        answers_room: Arc::new(Semaphore::new(answers_kib)),
+        call_permits: Arc::new(Semaphore::new(calls_max)),
+        responses_kib: answers_kib,
+        response_permits: Arc::new(Semaphore::new(answers_kib)),
         coordinating: Arc::new(Semaphore::new(COORDINATED_MAX)),
     };
-    match link.hear(&first).await {
-        Err(stranger) => return send_away(stranger, &mut replies).await,
-        Ok(verdict @ (Verdict::Forgotten(_) | Verdict::ForgottenData)) => {
+    match link.check_first_message(&first).await {
+        Err(rejection) => return reject_peer(rejection, &mut replies).await,
+        Ok(verdict @ (StartCheck::RolledBack(_) | StartCheck::LostWrites)) => {
             let Ok(cluster) = node.cluster() else { return };
             let mut stamp = node.stamp(&cluster, from);
             match verdict {
-                Verdict::Forgotten(count) => stamp.forgot_starts = count,
+                StartCheck::RolledBack(count) => stamp.forgot_starts = count,
                 _ => stamp.forgot_data = true,
             }
             let reply = LinkReply { stamp: Some(stamp), answers: Vec::new() };
             replies.send(reply).await;
             return;
         }
-        Ok(Verdict::Newer | Verdict::Known) => {}
+        Ok(StartCheck::Newer | StartCheck::Known) => {}
     }
-    let stranger = tokio::select! {
-        stranger = link.take_calls(&*answers_it, first, calls) => stranger,
-        () = send_answers(&node, from, waiting, &mut replies) => None,
+    let rejection = tokio::select! {
+        rejection = link.receive_calls(&*handler, first, calls) => rejection,
+        () = send_responses(&node, from, waiting, &mut replies) => None,
     };
-    if let Some(stranger) = stranger {
-        send_away(stranger, &mut replies).await;
+    if let Some(rejection) = rejection {
+        reject_peer(rejection, &mut replies).await;
     }
 }
 
 /// The stream of messages from a peer, with an idle timeout.
-struct Calls {
-    messages: Receiving<LinkRequest>,
-    look: Interval,
+struct IncomingMessages {
+    messages: LinkReceiver<LinkRequest>,
+    idle_timer: Interval,
 }
 
-impl Calls {
-    fn new(messages: Receiving<LinkRequest>) -> Self {
-        let mut look = tokio::time::interval(SILENT_AFTER);
+impl IncomingMessages {
+    fn new(messages: LinkReceiver<LinkRequest>) -> Self {
+        let mut idle_timer = tokio::time::interval(SILENT_AFTER);
         // The stream is not read while calls are being handled, so missed ticks must not count as
         // silence.
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { messages, look }
+        idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { messages, idle_timer }
     }
 
     /// Returns the next message, or `None` if the peer has disconnected or timed out.
     async fn next(&mut self) -> Option<LinkRequest> {
-        if let Receiving::Grpc(_) = self.messages {
+        if let LinkReceiver::Grpc(_) = self.messages {
             return self.messages.next().await.ok()?; // HTTP/2 keepalives detect a dead peer
         }
-        let mut looks = 0;
-        while looks < 2 {
+        let mut ticks = 0;
+        while ticks < 2 {
             tokio::select! {
                 biased;
                 message = self.messages.next() => return message.ok()?,
-                _ = self.look.tick() => looks += 1,
+                _ = self.idle_timer.tick() => ticks += 1,
             }
         }
         None
     }
 }
 
-async fn send_away(stranger: Failure, replies: &mut Sending<LinkReply>) {
+async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
     tracing::warn!(
-        why = stranger.why,
+        why = rejection.why,
         "rejected peer connection: sender is not eligible to take part in this cluster"
     );
-    let _ = tokio::time::timeout(SILENT_AFTER, replies.refuse(&stranger)).await; // the peer may have disconnected
+    let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
 }
 
 /// A queued response and the memory permit that it holds until it is sent.
-type Waiting = (Answer, OwnedSemaphorePermit);
+type QueuedResponse = (Answer, OwnedSemaphorePermit);
 
 /// Sends queued responses in opportunistic batches.
-async fn send_answers(
+async fn send_responses(
     node: &Node,
     from: Uid,
-    mut waiting: mpsc::Receiver<Waiting>,
-    replies: &mut Sending<LinkReply>,
+    mut waiting: mpsc::Receiver<QueuedResponse>,
+    replies: &mut LinkSender<LinkReply>,
 ) {
-    let mut ready = Vec::with_capacity(BATCH_ANSWERS_MAX);
-    while waiting.recv_many(&mut ready, BATCH_ANSWERS_MAX).await > 0 {
+    let mut ready = Vec::with_capacity(BATCH_RESPONSES_MAX);
+    while waiting.recv_many(&mut ready, BATCH_RESPONSES_MAX).await > 0 {
         // Yield so that responses that are almost ready join this batch, because a message costs
         // more than a response.
         tokio::task::yield_now().await;
-        while ready.len() < BATCH_ANSWERS_MAX
+        while ready.len() < BATCH_RESPONSES_MAX
             && let Ok(answer) = waiting.try_recv()
         {
             ready.push(answer);
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut rest = ready.drain(..).peekable();
-        while let Some((answer, _room)) = rest.next() {
+        while let Some((answer, _memory)) = rest.next() {
             bytes += answer.encoded_len();
             batch.push(answer);
             if bytes < BATCH_BYTES && rest.peek().is_some() {
@@ -221,7 +221,7 @@ async fn send_answers(
 }
 
 /// The inbound side of one peer link.
-pub struct FarEnd {
+pub struct InboundConnection {
     /// The local node.
     pub node: Arc<Node>,
     /// The peer that opened the link.
@@ -230,39 +230,43 @@ pub struct FarEnd {
     pub is_bulk: bool,
     /// Permits for the writes that this node coordinates on behalf of the peer.
     pub coordinating: Arc<Semaphore>,
-    answers: mpsc::Sender<Waiting>,
+    responses: mpsc::Sender<QueuedResponse>,
     calls_max: usize,
-    calls_room: Arc<Semaphore>,
-    answers_kib: usize,
-    answers_room: Arc<Semaphore>,
+    call_permits: Arc<Semaphore>,
+    responses_kib: usize,
+    response_permits: Arc<Semaphore>,
 }
 
-impl FarEnd {
+impl InboundConnection {
     /// Validates a link's first message and checks the start that it reports against the peer's
     /// known starts.
-    async fn hear(&self, first: &LinkRequest) -> Result<Verdict, Failure> {
+    async fn check_first_message(&self, first: &LinkRequest) -> Result<StartCheck, Failure> {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
         check_stamp(&self.node, &cluster, self.from, &stamp)?;
         levels::check_message(&self.node, self.from, &stamp).await?;
-        let told = start_from_wire(stamp.start.as_ref());
-        let told = told.ok_or_else(|| errors::stranger("the message does not identify the sender's start"))?;
+        let reported = start_from_wire(stamp.start.as_ref());
+        let reported = reported.ok_or_else(|| {
+            errors::not_a_member("the message does not identify the sender's start")
+        })?;
         let peer = cluster.peers.get(&self.from);
-        let peer = peer.ok_or_else(|| errors::stranger("the sender is not a member"))?;
+        let peer = peer.ok_or_else(|| errors::not_a_member("the sender is not a member"))?;
         match self.is_bulk {
-            false => witness::hear(&self.node, &cluster, peer, told).await,
-            true if witness::knows(peer, told) => Ok(Verdict::Known),
-            true => Err(errors::stranger("the bulk link was opened before the request link was established")),
+            false => witness::check_peer_start(&self.node, &cluster, peer, reported).await,
+            true if witness::is_known_start(peer, reported) => Ok(StartCheck::Known),
+            true => Err(errors::not_a_member(
+                "the bulk link was opened before the request link was established",
+            )),
         }
     }
 
     /// Handles calls until the peer disconnects or restarts. Returns the error if the peer is
     /// rejected.
-    async fn take_calls(
+    async fn receive_calls(
         &self,
-        answers: &impl Answers,
+        answers: &impl CallHandler,
         first: LinkRequest,
-        mut calls: Calls,
+        mut calls: IncomingMessages,
     ) -> Option<Failure> {
         let start = first.stamp.as_ref().and_then(|stamp| stamp.start.clone());
         let mut next = Some(first);
@@ -270,13 +274,13 @@ impl FarEnd {
         if !self.is_bulk
             && let Some(peer) = self.node.cluster().ok()?.peers.get(&self.from)
         {
-            peer.is_back();
+            peer.notify_reachable();
         }
         while let Some(request) = next {
             let cluster = self.node.cluster().ok()?;
             let stamp = request.stamp.unwrap_or_default();
-            if let Err(stranger) = check_stamp(&self.node, &cluster, self.from, &stamp) {
-                return Some(stranger);
+            if let Err(rejection) = check_stamp(&self.node, &cluster, self.from, &stamp) {
+                return Some(rejection);
             }
             if let Err(refused) = levels::check_message(&self.node, self.from, &stamp).await {
                 return Some(refused);
@@ -284,83 +288,83 @@ impl FarEnd {
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
                 return None; // the peer has a new incarnation and will open a new link
             }
-            answers.take(self, &cluster, &stamp, request.calls).await;
+            answers.handle_calls(self, &cluster, &stamp, request.calls).await;
             next = calls.next().await;
         }
         None
     }
 
     /// Sends the response to a call.
-    pub async fn answer(&self, id: u64, outcome: Result<answer::Body, Failure>) {
-        let (answers, room) = (&self.answers, &self.answers_room);
-        send_answer(answers, (room, self.answers_kib), id, outcome).await;
+    pub async fn respond(&self, id: u64, outcome: Result<answer::Body, Failure>) {
+        let (answers, memory) = (&self.responses, &self.response_permits);
+        queue_response(answers, (memory, self.responses_kib), id, outcome).await;
     }
 
     /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.
-    pub async fn later(
+    pub async fn spawn_call(
         &self,
         id: u64,
-        patience: Duration,
+        timeout: Duration,
         work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
     ) {
-        self.later_all(1, patience, None, async move { vec![(id, work.await)] }).await;
+        self.spawn_calls(1, timeout, None, async move { vec![(id, work.await)] }).await;
     }
 
     /// Runs a call like [`Self::spawn_call`], and logs it if it is slow. Used for calls that are
     /// part of a client request.
-    pub async fn later_part(
+    pub async fn spawn_tracked_call(
         &self,
         id: u64,
-        patience: Duration,
-        part: Option<Part>,
+        timeout: Duration,
+        part: Option<PeerCallSummary>,
         work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
     ) {
-        self.later_all(1, patience, part, async move { vec![(id, work.await)] }).await;
+        self.spawn_calls(1, timeout, part, async move { vec![(id, work.await)] }).await;
     }
 
     /// Runs several calls in one task like [`Self::spawn_tracked_call`], and sends a response to
     /// each.
-    pub async fn later_all(
+    pub async fn spawn_calls(
         &self,
         calls: usize,
-        patience: Duration,
-        part: Option<Part>,
+        timeout: Duration,
+        part: Option<PeerCallSummary>,
         work: impl Future<Output = Vec<(u64, Result<answer::Body, Failure>)>> + Send + 'static,
     ) {
-        let places = calls.min(self.calls_max) as u32;
-        let Ok(places) = Arc::clone(&self.calls_room).acquire_many_owned(places).await else {
+        let permits = calls.min(self.calls_max) as u32;
+        let Ok(permits) = Arc::clone(&self.call_permits).acquire_many_owned(permits).await else {
             return;
         };
-        let (answers, room) = (self.answers.clone(), Arc::clone(&self.answers_room));
-        let room_kib = self.answers_kib;
+        let (answers, memory) = (self.responses.clone(), Arc::clone(&self.response_permits));
+        let memory_kib = self.responses_kib;
         let part = part.map(|part| (part, Arc::clone(&self.node), self.from));
         self.node.spawn(async move {
             let began = clock::now();
-            let outcomes = tokio::time::timeout_at((began + patience).into(), work).await.ok();
+            let outcomes = tokio::time::timeout_at((began + timeout).into(), work).await.ok();
             if let Some((part, node, from)) = part {
                 let failed = |all: &Vec<(u64, Result<_, Failure>)>| {
                     let mut failures = all.iter().filter_map(|(_, outcome)| outcome.as_ref().err());
                     failures.next().map_or(Ok(()), |failure| Err(failure.code()))
                 };
-                part_ended(&node, from, &part, began, outcomes.as_ref().map(failed));
+                record_peer_call(&node, from, &part, began, outcomes.as_ref().map(failed));
             }
             for (id, outcome) in outcomes.unwrap_or_default() {
-                send_answer(&answers, (&room, room_kib), id, outcome).await;
+                queue_response(&answers, (&memory, memory_kib), id, outcome).await;
             }
-            drop(places);
+            drop(permits);
         });
     }
 }
 
 /// Records the end of a peer's call in the slow request log.
-pub fn part_ended(
+pub fn record_peer_call(
     node: &Node,
     from: Uid,
-    part: &Part,
+    part: &PeerCallSummary,
     began: Instant,
     outcome: Option<Result<(), ErrorCode>>,
 ) {
-    node.intake.slow.part_ended(part, began, outcome, || {
+    node.admission.slow.record_peer_call(part, began, outcome, || {
         let name = |cluster: Arc<Cluster>| {
             Some(cluster.layout.keyspace_by_id(KeyspaceId(part.keyspace))?.name.clone())
         };
@@ -368,33 +372,34 @@ pub fn part_ended(
     });
 }
 
-async fn send_answer(
-    answers: &mpsc::Sender<Waiting>,
-    (room, room_kib): (&Arc<Semaphore>, usize),
+async fn queue_response(
+    answers: &mpsc::Sender<QueuedResponse>,
+    (memory, memory_kib): (&Arc<Semaphore>, usize),
     id: u64,
     outcome: Result<answer::Body, Failure>,
 ) {
     let body = Some(outcome.unwrap_or_else(answer::Body::Refused));
     let answer = Answer { id, body };
-    let kib = (answer.encoded_len() / 1024 + 1).min(room_kib) as u32;
-    let Ok(room) = Arc::clone(room).acquire_many_owned(kib).await else { return };
-    let _ = answers.send((answer, room)).await; // the link may have closed
+    let kib = (answer.encoded_len() / 1024 + 1).min(memory_kib) as u32;
+    let Ok(memory) = Arc::clone(memory).acquire_many_owned(kib).await else { return };
+    let _ = answers.send((answer, memory)).await; // the link may have closed
 }
 
 /// Checks that a message comes from the member that it names and is addressed to this node.
 fn check_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
-            Err(errors::stranger("the message is from another cluster"))
+            Err(errors::not_a_member("the message is from another cluster"))
         }
-        _ if stamp.to_uid[..] != node.uid.to_bytes() => {
-            Err(errors::stranger(format!("the message is addressed to another node; this node is {}", node.uid)))
-        }
+        _ if stamp.to_uid[..] != node.uid.to_bytes() => Err(errors::not_a_member(format!(
+            "the message is addressed to another node; this node is {}",
+            node.uid
+        ))),
         _ if !cluster.peers.contains_key(&from) && cluster.layout.removed().contains_key(&from) => {
             Err(errors::removed(&cluster.name_of(from)))
         }
         _ if stamp.uid[..] != from.to_bytes() || !cluster.peers.contains_key(&from) => {
-            Err(errors::stranger("the sender is not a member of this cluster"))
+            Err(errors::not_a_member("the sender is not a member of this cluster"))
         }
         _ => Ok(()),
     }

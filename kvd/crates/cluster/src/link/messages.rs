@@ -27,63 +27,63 @@ const REFUSAL: u8 = 2;
 const READ_BYTES: usize = 16 * 1024;
 
 /// Maximum size of a write buffer that is kept for reuse.
-const KEPT_BYTES: usize = 64 * 1024;
+const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The receiving half of a link.
-pub enum Receiving<M> {
+pub enum LinkReceiver<M> {
     /// Messages arrive on a gRPC stream.
     Grpc(Streaming<M>),
     /// Messages arrive in the native framing.
-    Plain(Reader),
+    Native(FrameReader),
 }
 
 /// The sending half of a link.
-pub enum Sending<M> {
+pub enum LinkSender<M> {
     /// Messages are sent on a gRPC stream.
     Grpc(mpsc::Sender<Result<M, Status>>),
     /// Messages are sent in the native framing.
-    Plain(Writer),
+    Native(FrameWriter),
 }
 
-impl<M: Message + Default + 'static> Receiving<M> {
+impl<M: Message + Default + 'static> LinkReceiver<M> {
     /// Returns the next message, or `None` if the peer closed the link. This method is cancellation
     /// safe.
     pub async fn next(&mut self) -> Result<Option<M>, Status> {
         let reader = match self {
             Self::Grpc(messages) => return messages.message().await,
-            Self::Plain(reader) => reader,
+            Self::Native(reader) => reader,
         };
         match reader.next().await {
             Ok(None) => Ok(None),
             Ok(Some(message)) => {
                 M::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
             }
-            Err(Ended::Refused(why)) => Err(proto::error::status(&why)),
-            Err(Ended::Lost(error)) => Err(Status::from_error(Box::new(error))),
+            Err(FrameError::Refused(why)) => Err(proto::error::status(&why)),
+            Err(FrameError::Lost(error)) => Err(Status::from_error(Box::new(error))),
         }
     }
 }
 
-impl<M: Message> Sending<M> {
+impl<M: Message> LinkSender<M> {
     /// Sends a message. Returns `false` if the connection has failed.
     pub async fn send(&mut self, message: M) -> bool {
         match self {
             Self::Grpc(messages) => messages.send(Ok(message)).await.is_ok(),
-            Self::Plain(writer) => writer.send(MESSAGE, &message).await.is_ok(),
+            Self::Native(writer) => writer.send(MESSAGE, &message).await.is_ok(),
         }
     }
 
     /// Sends the reason for rejecting the link.
-    pub async fn refuse(&mut self, why: &Failure) {
+    pub async fn reject(&mut self, why: &Failure) {
         match self {
             Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(why))).await),
-            Self::Plain(writer) => drop(writer.send(REFUSAL, &**why).await),
+            Self::Native(writer) => drop(writer.send(REFUSAL, &**why).await),
         }
     }
 
     /// Sends the rest of a message whose send was cancelled.
     pub async fn finish(&mut self) {
-        if let Self::Plain(writer) = self {
+        if let Self::Native(writer) = self {
             let _ = writer.flush().await; // the reading side will detect any error
         }
     }
@@ -91,82 +91,82 @@ impl<M: Message> Sending<M> {
 
 /// An error in reading from a link.
 #[derive(Debug)]
-pub enum Ended {
+pub enum FrameError {
     /// The peer rejected the link.
     Refused(Failure),
     /// The connection failed or delivered invalid data.
     Lost(io::Error),
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for FrameError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error)
     }
 }
 
 /// Reads frames from a stream, reassembling partial reads.
-pub struct Reader {
+pub struct FrameReader {
     stream: ReadHalf<Box<dyn Stream>>,
-    heard: BytesMut,
+    buffer: BytesMut,
 }
 
 /// Writes frames to a stream.
-pub struct Writer {
+pub struct FrameWriter {
     stream: WriteHalf<Box<dyn Stream>>,
     /// The bytes that have not been written yet.
-    left: BytesMut,
+    buffer: BytesMut,
 }
 
 /// Splits a stream into a frame reader and a frame writer. `received` holds the bytes already read
 /// from it.
-pub fn split(stream: Box<dyn Stream>, heard: &[u8]) -> (Reader, Writer) {
+pub fn split(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, FrameWriter) {
     let (reading, writing) = tokio::io::split(stream);
-    let reader = Reader { stream: reading, heard: BytesMut::from(heard) };
-    (reader, Writer { stream: writing, left: BytesMut::new() })
+    let reader = FrameReader { stream: reading, buffer: BytesMut::from(received) };
+    (reader, FrameWriter { stream: writing, buffer: BytesMut::new() })
 }
 
-impl Reader {
+impl FrameReader {
     /// Reads the link greeting. Returns `false` if the peer uses another protocol. An HTTP/2
     /// response starts with the same byte, but is longer than the greeting, so this does not block
     /// on it.
-    pub async fn greeted(&mut self) -> Result<bool, Ended> {
+    pub async fn read_greeting(&mut self) -> Result<bool, FrameError> {
         loop {
-            match self.heard.first() {
+            match self.buffer.first() {
                 Some(&REFUSAL) => return self.next().await.map(|_| false),
                 Some(first) if *first != LINK_GREETING[0] => return Ok(false),
-                _ if self.heard.len() >= LINK_GREETING.len() => {
-                    let greeting = self.heard.split_to(LINK_GREETING.len());
+                _ if self.buffer.len() >= LINK_GREETING.len() => {
+                    let greeting = self.buffer.split_to(LINK_GREETING.len());
                     return Ok(greeting[..] == *LINK_GREETING);
                 }
                 _ => {}
             }
-            if !self.more(LINK_GREETING.len()).await? {
+            if !self.fill_buffer(LINK_GREETING.len()).await? {
                 return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
             }
         }
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, Ended> {
+    async fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
-            let mut wanted = HEADER_BYTES;
-            if let Some(mut header) = self.heard.get(..HEADER_BYTES) {
+            let mut needed = HEADER_BYTES;
+            if let Some(mut header) = self.buffer.get(..HEADER_BYTES) {
                 let (kind, length) = (header.get_u8(), header.get_u32() as usize);
                 if !matches!(kind, MESSAGE | REFUSAL) || length > MESSAGE_BYTES_MAX {
                     let why = "invalid frame on peer link";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why).into());
                 }
-                wanted += length;
-                if self.heard.len() >= wanted {
-                    self.heard.advance(HEADER_BYTES);
-                    let message = self.heard.split_to(length).freeze();
+                needed += length;
+                if self.buffer.len() >= needed {
+                    self.buffer.advance(HEADER_BYTES);
+                    let message = self.buffer.split_to(length).freeze();
                     return match kind {
                         MESSAGE => Ok(Some(message)),
-                        _ => Err(Ended::Refused(refusal(message))),
+                        _ => Err(FrameError::Refused(decode_rejection(message))),
                     };
                 }
             }
-            if !self.more(wanted).await? {
-                return match self.heard.is_empty() {
+            if !self.fill_buffer(needed).await? {
+                return match self.buffer.is_empty() {
                     true => Ok(None),
                     false => Err(io::Error::from(io::ErrorKind::ConnectionReset).into()),
                 };
@@ -176,10 +176,10 @@ impl Reader {
 
     /// Reads more data toward a total of `needed` bytes. Returns `false` at the end of the stream.
     /// The buffer grows with the bytes actually received, not with the declared length.
-    async fn more(&mut self, wanted: usize) -> io::Result<bool> {
-        let there = self.heard.len();
-        self.heard.reserve(wanted.saturating_sub(there).min(there).max(READ_BYTES));
-        match self.stream.read_buf(&mut self.heard).await {
+    async fn fill_buffer(&mut self, needed: usize) -> io::Result<bool> {
+        let buffered = self.buffer.len();
+        self.buffer.reserve(needed.saturating_sub(buffered).min(buffered).max(READ_BYTES));
+        match self.stream.read_buf(&mut self.buffer).await {
             // A peer that crashes does not send a TLS `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
             read => Ok(read? > 0),
@@ -187,41 +187,48 @@ impl Reader {
     }
 }
 
-fn refusal(message: Bytes) -> Failure {
-    let unknown = |_| errors::stranger("the peer rejected the link with an error that this node cannot decode");
+fn decode_rejection(message: Bytes) -> Failure {
+    let unknown = |_| {
+        errors::not_a_member(
+            "the peer rejected the link with an error that this node cannot decode",
+        )
+    };
     ErrorDetail::decode(message).map_or_else(unknown, Box::new)
 }
 
-impl Writer {
+impl FrameWriter {
     /// Sends the link greeting.
-    pub async fn greet(&mut self) -> io::Result<()> {
-        self.left.put_slice(LINK_GREETING);
+    pub async fn send_greeting(&mut self) -> io::Result<()> {
+        self.buffer.put_slice(LINK_GREETING);
         self.flush().await
     }
 
     async fn send(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
         let length = message.encoded_len();
         if length > MESSAGE_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "message exceeds the maximum size for a peer link"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "message exceeds the maximum size for a peer link",
+            ));
         }
-        self.left.reserve(HEADER_BYTES + length);
-        self.left.put_u8(kind);
-        self.left.put_u32(length as u32);
-        message.encode(&mut self.left).map_err(io::Error::other)?;
+        self.buffer.reserve(HEADER_BYTES + length);
+        self.buffer.put_u8(kind);
+        self.buffer.put_u32(length as u32);
+        message.encode(&mut self.buffer).map_err(io::Error::other)?;
         self.flush().await
     }
 
     /// Writes all buffered bytes. If this is cancelled, the remainder is sent before the next
     /// message.
     async fn flush(&mut self) -> io::Result<()> {
-        let is_large = self.left.len() > KEPT_BYTES;
-        while !self.left.is_empty() {
-            if self.stream.write_buf(&mut self.left).await? == 0 {
+        let is_large = self.buffer.len() > RETAINED_BUFFER_BYTES;
+        while !self.buffer.is_empty() {
+            if self.stream.write_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
         if is_large {
-            self.left = BytesMut::new();
+            self.buffer = BytesMut::new();
         }
         self.stream.flush().await
     }
@@ -237,34 +244,35 @@ mod tests {
     use tokio::io::duplex;
 
     /// Checks that messages of the given lengths arrive intact through a pipe of `capacity` bytes.
-    async fn pass_on(lengths: Vec<usize>, room: usize) {
-        let (near, far) = duplex(room);
+    async fn check_round_trip(lengths: Vec<usize>, capacity: usize) {
+        let (near, far) = duplex(capacity);
         let (_, mut writer) = split(Box::new(near), &[]);
         let (mut reader, _writer) = split(Box::new(far), &[]);
-        let said: Vec<_> = (1..).zip(&lengths).map(|(id, length)| message(id, *length)).collect();
-        let say = async {
-            writer.greet().await.unwrap();
-            let mut sending = Sending::Plain(writer);
-            for message in said.clone() {
+        let sent: Vec<_> = (1..).zip(&lengths).map(|(id, length)| message(id, *length)).collect();
+        let send = async {
+            writer.send_greeting().await.unwrap();
+            let mut sending = LinkSender::Native(writer);
+            for message in sent.clone() {
                 assert!(sending.send(message).await);
             }
-            sending.refuse(&errors::stranger("enough")).await;
+            sending.reject(&errors::not_a_member("enough")).await;
         };
-        let hear = async {
-            assert!(reader.greeted().await.unwrap());
-            let (mut receiving, mut heard) = (Receiving::<LinkReply>::Plain(reader), Vec::new());
+        let receive = async {
+            assert!(reader.read_greeting().await.unwrap());
+            let (mut receiving, mut received) =
+                (LinkReceiver::<LinkReply>::Native(reader), Vec::new());
             loop {
                 // Cancel the read repeatedly to test cancellation safety.
                 let next = tokio::time::timeout(Duration::ZERO, receiving.next()).await;
                 match next {
-                    Ok(Ok(message)) => heard.push(message.unwrap()),
-                    Ok(Err(why)) => return (heard, proto::error::detail(&why).unwrap()),
+                    Ok(Ok(message)) => received.push(message.unwrap()),
+                    Ok(Err(why)) => return (received, proto::error::detail(&why).unwrap()),
                     Err(_) => tokio::task::yield_now().await,
                 }
             }
         };
-        let ((), (heard, why)) = tokio::join!(say, hear);
-        assert_eq!(heard, said);
+        let ((), (received, why)) = tokio::join!(send, receive);
+        assert_eq!(received, sent);
         assert_eq!(why.why, "enough");
     }
 
@@ -285,37 +293,37 @@ mod tests {
         #[test]
         fn messages_arrive_as_they_were_sent(
             lengths in vec(prop_oneof![0..100_usize, 0..100_000_usize], 0..20),
-            room in 1..50_000_usize,
+            capacity in 1..50_000_usize,
         ) {
-            run(pass_on(lengths, room));
+            run(check_round_trip(lengths, capacity));
         }
 
         #[test]
-        fn whatever_comes_it_ends(bytes in vec(prop_oneof![Just(MESSAGE), Just(0), any::<u8>()], 0..200)) {
+        fn reader_terminates_on_arbitrary_input(bytes in vec(prop_oneof![Just(MESSAGE), Just(0), any::<u8>()], 0..200)) {
             run(async {
                 let (near, far) = duplex(16);
                 drop(near);
                 let (reader, _writer) = split(Box::new(far), &bytes);
-                let mut receiving = Receiving::<LinkReply>::Plain(reader);
+                let mut receiving = LinkReceiver::<LinkReply>::Native(reader);
                 while let Ok(Some(_)) = receiving.next().await {}
             });
         }
     }
 
     #[test]
-    fn what_is_no_link_is_known_by_its_first_byte() {
+    fn other_protocols_are_detected_by_first_byte() {
         run(async {
-            let heard = async |bytes: &[u8]| {
+            let received = async |bytes: &[u8]| {
                 let (near, far) = duplex(16);
                 let (mut reader, _writer) = split(Box::new(far), bytes);
-                let greeted = reader.greeted().await;
+                let greeted = reader.read_greeting().await;
                 drop(near);
                 greeted
             };
-            assert!(!heard(b"HTTP/1.1 400 Bad Request").await.unwrap());
-            assert!(heard(LINK_GREETING).await.unwrap());
-            let refused = heard(&[REFUSAL, 0, 0, 0, 0]).await;
-            assert!(matches!(refused, Err(Ended::Refused(_))));
+            assert!(!received(b"HTTP/1.1 400 Bad Request").await.unwrap());
+            assert!(received(LINK_GREETING).await.unwrap());
+            let refused = received(&[REFUSAL, 0, 0, 0, 0]).await;
+            assert!(matches!(refused, Err(FrameError::Refused(_))));
         });
     }
 }

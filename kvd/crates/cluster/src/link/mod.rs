@@ -9,10 +9,10 @@ pub mod inbound;
 pub mod messages;
 
 use crate::membership::{forming, witness};
-use crate::node::lane::{Lane, Waiting};
-use crate::node::peer::{Ends, Peer};
+use crate::node::lane::{CallReceiver, Lane};
+use crate::node::peer::{LaneReceivers, Peer};
 use crate::node::{Cluster, Node};
-use connection::{Connection, End, Link};
+use connection::{Connection, Link, LinkOutcome};
 use kvd_runtime::clock;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Delay before a failed bulk link is reopened, if it is still needed.
-const BULK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Maintains links to all members until the node stops.
 pub async fn run(node: Arc<Node>) {
     let mut changes = node.layouts.changes();
     loop {
         if let Ok(cluster) = node.cluster() {
-            link_to_new(&node, &cluster);
+            start_links_to_new_peers(&node, &cluster);
         }
         if changes.changed().await.is_err() {
             return;
@@ -36,13 +36,16 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-fn link_to_new(node: &Arc<Node>, cluster: &Cluster) {
+fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
     for peer in cluster.peers.values() {
-        let Some(Ends { requests, bulk }) = peer.take_ends() else { continue };
+        let Some(LaneReceivers { requests, bulk }) = peer.take_receivers() else { continue };
         let (peer, this) = (Arc::clone(peer), Arc::clone(node));
         node.spawn(async move {
             let links = async {
-                tokio::join!(keep(&this, &peer, requests), carry_bulk(&this, &peer, bulk));
+                tokio::join!(
+                    maintain_request_link(&this, &peer, requests),
+                    maintain_bulk_link(&this, &peer, bulk)
+                );
             };
             peer.retired.run_until_cancelled(links).await;
         });
@@ -50,27 +53,27 @@ fn link_to_new(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Keeps the request link to `peer` open, reconnecting with backoff whenever it fails.
-async fn keep(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
+async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: CallReceiver) {
     let mut backoff = BACKOFF_MIN;
     loop {
         match connection::connect(node, &peer.address).await {
             Ok(connection) => {
-                let (why, ever_heard) =
-                    carry(node, peer, Lane::Requests, connection, &mut waiting).await;
-                if ever_heard {
+                let (why, ever_responded) =
+                    run_link(node, peer, Lane::Requests, connection, &mut waiting).await;
+                if ever_responded {
                     backoff = BACKOFF_MIN;
                 }
-                broke(node, peer, &why);
-                witness::remember_position(node, peer).await;
+                record_link_failure(node, peer, &why);
+                witness::persist_position(node, peer).await;
             }
             // The peer is blank. It either missed its invitation, or lost its disk and now has a
             // new identity.
             Err(refused) if refused.blank => {
                 if let Err(why) = forming::invite(node, peer).await {
-                    broke(node, peer, &why);
+                    record_link_failure(node, peer, &why);
                 }
             }
-            Err(refused) => broke(node, peer, &refused.why),
+            Err(refused) => record_link_failure(node, peer, &refused.why),
         }
         let jitter = clock::random_u64() % (backoff.as_millis() as u64 / 2 + 1);
         let pause = tokio::time::sleep(backoff / 2 + Duration::from_millis(jitter));
@@ -78,60 +81,64 @@ async fn keep(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
         loop {
             tokio::select! {
                 () = &mut pause => break,
-                () = peer.back.notified() => break,
-                () = waiting.some() => waiting.refuse(&peer.why_not()),
+                () = peer.reconnect.notified() => break,
+                () = waiting.wait_for_calls() => waiting.fail_all(&peer.unavailable_reason()),
             }
         }
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-fn broke(node: &Node, peer: &Peer, why: &str) {
-    if peer.broke(why) {
+fn record_link_failure(node: &Node, peer: &Peer, why: &str) {
+    if peer.mark_disconnected(why) {
         tracing::info!(why, "lost peer connection to {}", node.name_of(peer.uid));
     }
 }
 
 /// Opens the bulk link on demand, when calls are queued and the request link is up. The bulk link
 /// is usually not needed, so it is not kept open or retried while idle.
-async fn carry_bulk(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
+async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: CallReceiver) {
     loop {
-        waiting.some().await;
-        let gone = peer.gone.notified();
+        waiting.wait_for_calls().await;
+        let gone = peer.disconnected.notified();
         if !peer.is_usable() {
-            waiting.refuse(&peer.why_not());
+            waiting.fail_all(&peer.unavailable_reason());
             continue;
         }
-        let carried = async {
+        let run = async {
             match connection::connect(node, &peer.address).await {
-                Ok(connection) => carry(node, peer, Lane::Bulk, connection, &mut waiting).await.0,
+                Ok(connection) => {
+                    run_link(node, peer, Lane::Bulk, connection, &mut waiting).await.0
+                }
                 Err(refused) => refused.why,
             }
         };
         let (why, pause) = tokio::select! {
-            why = carried => (why, BULK_AGAIN_AFTER),
-            () = gone => (peer.why_not(), Duration::ZERO),
+            why = run => (why, BULK_RECONNECT_DELAY),
+            () = gone => (peer.unavailable_reason(), Duration::ZERO),
         };
         tracing::debug!(why, "lost bulk connection to {}", node.name_of(peer.uid));
-        waiting.refuse(&why);
+        waiting.fail_all(&why);
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Sends calls over `connection` and its replacements. Returns the reason why the last connection
 /// failed, and whether the peer responded on any of them.
-async fn carry(
+async fn run_link(
     node: &Arc<Node>,
     peer: &Arc<Peer>,
     lane: Lane,
     mut connection: Connection,
-    waiting: &mut Waiting,
+    waiting: &mut CallReceiver,
 ) -> (String, bool) {
-    let mut heard_before = false;
+    let mut responded_before = false;
     loop {
         match Link::new(node, peer, lane).drive(connection, waiting).await {
-            End::Broke(why, ever_heard) => return (why, ever_heard || heard_before),
-            End::Succeeded(next) => (connection, heard_before) = (*next, true),
+            LinkOutcome::Failed(why, ever_responded) => {
+                return (why, ever_responded || responded_before);
+            }
+            LinkOutcome::Replaced(next) => (connection, responded_before) = (*next, true),
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt};
-use kvd_net::listener::Members;
+use kvd_net::listener::MemberLookup;
 use kvd_runtime::clock;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 
 /// Interval between DNS lookups of a host name. Failed lookups are retried sooner, and new names
 /// are resolved within [`CHECK_INTERVAL`].
-const LOOKUP_EVERY: Duration = Duration::from_secs(60);
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent DNS lookups.
-const AT_ONCE: usize = 32;
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// Time limit for one DNS lookup. After a failed lookup, the name keeps its previous addresses.
-const LOOKUP_MAX: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The literal IP addresses of members, cached for one cluster snapshot.
 #[derive(Default)]
-struct Known {
+struct LiteralAddresses {
     /// The [`Cluster::digest`] of the snapshot that the addresses came from.
     digest: u64,
     addresses: HashSet<IpAddr>,
@@ -33,43 +33,43 @@ struct Known {
 
 /// The resolved addresses of a member's host name.
 #[derive(Default)]
-struct Name {
+struct ResolvedHost {
     /// The time of the last lookup, and whether it succeeded.
     looked_up: Option<(Instant, bool)>,
     addresses: Vec<IpAddr>,
 }
 
 /// The IP addresses of the members of this node's cluster.
-pub struct Addresses {
+pub struct MemberAddresses {
     node: Arc<Node>,
-    known: Mutex<Known>,
+    known: Mutex<LiteralAddresses>,
     /// The resolved host names of members. An entry is dropped when its member leaves.
-    names: Mutex<HashMap<String, Name>>,
+    names: Mutex<HashMap<String, ResolvedHost>>,
 }
 
-impl Addresses {
+impl MemberAddresses {
     /// Creates an address tracker for the members of `node`'s cluster.
-    pub fn of(node: Arc<Node>) -> Arc<Self> {
+    pub fn new(node: Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node, known: Mutex::default(), names: Mutex::default() })
     }
 
     /// Resolves host names before the node accepts connections. Names that time out are left to
     /// [`Self::run`], so that a slow DNS server cannot delay startup.
-    pub async fn first_look(&self) {
-        let _ = tokio::time::timeout(LOOKUP_MAX, self.look()).await;
+    pub async fn resolve_at_startup(&self) {
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolve_due()).await;
     }
 
     /// Resolves host names periodically until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         loop {
-            look.tick().await;
-            self.look().await;
+            ticker.tick().await;
+            self.resolve_due().await;
         }
     }
 
     /// Resolves the host names that are new, stale, or due for a retry.
-    async fn look(&self) {
+    async fn resolve_due(&self) {
         let Ok(cluster) = self.node.cluster() else { return };
         let addresses = cluster.peers.values().map(|peer| &peer.address);
         let named: HashSet<&String> =
@@ -77,15 +77,15 @@ impl Addresses {
         let due: Vec<&String> = {
             let mut names = lock(&self.names);
             names.retain(|name, _| named.contains(name));
-            let is_due = |name: &&String| names.get(*name).is_none_or(Name::is_due);
+            let is_due = |name: &&String| names.get(*name).is_none_or(ResolvedHost::is_due);
             named.into_iter().filter(is_due).collect()
         };
-        let lookups = due.into_iter().map(|name| self.look_up(name));
-        stream::iter(lookups).for_each_concurrent(AT_ONCE, |lookup| lookup).await;
+        let lookups = due.into_iter().map(|name| self.resolve(name));
+        stream::iter(lookups).for_each_concurrent(CONCURRENT_LOOKUPS_MAX, |lookup| lookup).await;
     }
 
-    async fn look_up(&self, name: &str) {
-        let found = tokio::time::timeout(LOOKUP_MAX, tokio::net::lookup_host(name)).await;
+    async fn resolve(&self, name: &str) {
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await;
         let found = found.ok().and_then(Result::ok);
         let mut names = lock(&self.names);
         let known = names.entry(name.to_owned()).or_default();
@@ -96,20 +96,21 @@ impl Addresses {
     }
 }
 
-impl Name {
+impl ResolvedHost {
     fn is_due(&self) -> bool {
         self.looked_up.is_none_or(|(at, found)| {
-            at.elapsed() >= if found { LOOKUP_EVERY } else { AGAIN_AFTER }
+            at.elapsed() >= if found { LOOKUP_INTERVAL } else { LOOKUP_RETRY_DELAY }
         })
     }
 }
 
-impl Members for Addresses {
-    fn has(&self, address: IpAddr) -> bool {
+impl MemberLookup for MemberAddresses {
+    fn is_member(&self, address: IpAddr) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let mut known = lock(&self.known);
         if known.digest != cluster.digest {
-            *known = Known { digest: cluster.digest, addresses: literal(&cluster) };
+            *known =
+                LiteralAddresses { digest: cluster.digest, addresses: literal_addresses(&cluster) };
         }
         known.addresses.contains(&address)
             || lock(&self.names).values().any(|name| name.addresses.contains(&address))
@@ -117,7 +118,7 @@ impl Members for Addresses {
 }
 
 /// Returns the member addresses that are IP literals and need no lookup.
-fn literal(cluster: &Cluster) -> HashSet<IpAddr> {
+fn literal_addresses(cluster: &Cluster) -> HashSet<IpAddr> {
     let parsed = cluster.peers.values().filter_map(|peer| peer.address.parse::<SocketAddr>().ok());
     parsed.map(|address| address.ip().to_canonical()).collect()
 }

@@ -10,8 +10,10 @@ use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use foca::{Config, Foca, Member, NoCustomBroadcast, PeriodicParams, Runtime, Timer};
 use kvd_core::id::Uid;
-use kvd_core::membership::gossip::{self, Name, PACKET_BYTES_MAX, Packets};
-use kvd_core::membership::liveness::{AWAY_AFTER_MS, Gossip, Look, State, Step, Watch};
+use kvd_core::membership::gossip::{self, GossipIdentity, PACKET_BYTES_MAX, PacketCodec};
+use kvd_core::membership::liveness::{
+    GossipState, LivenessAction, LivenessMonitor, Observation, PAUSE_THRESHOLD_MS, State,
+};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{GossipCall, Level, call};
@@ -24,7 +26,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Interval between checks of the links and of `foca`'s timers.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,15 +36,15 @@ const PACKETS_MAX: usize = 256;
 
 /// Returns the `foca` configuration.
 fn config() -> Config {
-    let some = |n| NonZeroUsize::new(n).expect("value is nonzero");
+    let nonzero = |n| NonZeroUsize::new(n).expect("value is nonzero");
     let every = |ms, members| {
         let frequency = Duration::from_millis(ms);
-        Some(PeriodicParams { frequency, num_members: some(members) })
+        Some(PeriodicParams { frequency, num_members: nonzero(members) })
     };
     Config {
         probe_period: Duration::from_secs(1),
         probe_rtt: Duration::from_millis(400),
-        num_indirect_probes: some(3),
+        num_indirect_probes: nonzero(3),
         // Packets dropped for lack of a link also count, so this must be high enough to outlast a
         // suspicion.
         max_transmissions: NonZeroU8::new(50).expect("50 is nonzero"),
@@ -51,7 +53,7 @@ fn config() -> Config {
         // An identity that was declared down stays down. There is only one per member, so this is
         // bounded.
         remove_down_after: None,
-        max_packet_size: some(PACKET_BYTES_MAX),
+        max_packet_size: nonzero(PACKET_BYTES_MAX),
         notify_down_members: true,
         periodic_announce: every(5_000, 1),
         periodic_announce_to_down_members: None, // a down member that responds is sent an announcement instead
@@ -60,55 +62,55 @@ fn config() -> Config {
 }
 
 /// A node's failure detector.
-pub struct Detector {
+pub struct FailureDetector {
     node: Arc<Node>,
     /// The protocol state, or `None` while the node is blank.
     swim: Mutex<Option<Swim>>,
 }
 
-type Protocol = Foca<Name, Packets, SmallRng, NoCustomBroadcast>;
+type Protocol = Foca<GossipIdentity, PacketCodec, SmallRng, NoCustomBroadcast>;
 
 /// The SWIM protocol state, its timers, and the liveness state machine of each peer.
 struct Swim {
     foca: Protocol,
-    timers: BTreeMap<(Instant, u64), Timer<Name>>,
+    timers: BTreeMap<(Instant, u64), Timer<GossipIdentity>>,
     timers_set: u64,
-    watches: BTreeMap<Uid, Watch>,
-    looked: Instant,
-    room: Arc<Semaphore>,
+    watches: BTreeMap<Uid, LivenessMonitor>,
+    last_check: Instant,
+    packet_permits: Arc<Semaphore>,
 }
 
 /// The packets and timers that `foca` requested during one step.
 #[derive(Default)]
-struct Wanted {
+struct FocaActions {
     packets: Vec<(Uid, Vec<u8>)>,
-    timers: Vec<(Duration, Timer<Name>)>,
+    timers: Vec<(Duration, Timer<GossipIdentity>)>,
 }
 
-impl Runtime<Name> for Wanted {
+impl Runtime<GossipIdentity> for FocaActions {
     /// Ignores notifications, because every check reads the current member states directly.
-    fn notify(&mut self, _: foca::Notification<'_, Name>) {}
+    fn notify(&mut self, _: foca::Notification<'_, GossipIdentity>) {}
 
-    fn send_to(&mut self, to: Name, packet: &[u8]) {
+    fn send_to(&mut self, to: GossipIdentity, packet: &[u8]) {
         self.packets.push((to.uid, packet.to_vec()));
     }
 
-    fn submit_after(&mut self, event: Timer<Name>, after: Duration) {
+    fn submit_after(&mut self, event: Timer<GossipIdentity>, after: Duration) {
         self.timers.push((after, event));
     }
 }
 
 impl Swim {
     fn new(node: &Node) -> Self {
-        let name = own_name(node);
+        let name = own_identity(node);
         let rng = SmallRng::seed_from_u64(clock::random_u64());
         Self {
-            foca: Foca::new(name, config(), rng, Packets),
+            foca: Foca::new(name, config(), rng, PacketCodec),
             timers: BTreeMap::new(),
             timers_set: 0,
             watches: BTreeMap::new(),
-            looked: clock::now(),
-            room: Arc::new(Semaphore::new(PACKETS_MAX)),
+            last_check: clock::now(),
+            packet_permits: Arc::new(Semaphore::new(PACKETS_MAX)),
         }
     }
 
@@ -117,24 +119,24 @@ impl Swim {
         &mut self,
         node: &Arc<Node>,
         cluster: &Cluster,
-        work: impl FnOnce(&mut Protocol, &mut Wanted) -> Result<(), foca::Error>,
+        work: impl FnOnce(&mut Protocol, &mut FocaActions) -> Result<(), foca::Error>,
     ) {
-        let mut wanted = Wanted::default();
-        if let Err(error) = work(&mut self.foca, &mut wanted) {
+        let mut actions = FocaActions::default();
+        if let Err(error) = work(&mut self.foca, &mut actions) {
             tracing::debug!(%error, "ignoring malformed or outdated gossip");
         }
-        for (after, event) in wanted.timers {
+        for (after, event) in actions.timers {
             self.timers_set += 1;
             self.timers.insert((clock::now() + after, self.timers_set), event);
         }
-        for (to, packet) in wanted.packets {
+        for (to, packet) in actions.packets {
             let Some(peer) = cluster.peers.get(&to).filter(|peer| peer.is_usable()) else {
                 continue;
             };
-            let Ok(place) = Arc::clone(&self.room).try_acquire_owned() else { continue };
+            let Ok(permit) = Arc::clone(&self.packet_permits).try_acquire_owned() else { continue };
             let peer = Arc::clone(peer);
             node.spawn(async move {
-                let _place = place;
+                let _permit = permit;
                 let bytes = packet.len();
                 let body = call::Body::Gossip(GossipCall { packet: packet.into() });
                 // The protocol tolerates lost packets.
@@ -146,22 +148,22 @@ impl Swim {
     fn drive_timers(&mut self, node: &Arc<Node>, cluster: &Cluster) {
         while let Some(first) = self.timers.first_entry().filter(|e| e.key().0 <= clock::now()) {
             let event = first.remove();
-            self.drive(node, cluster, |foca, wanted| foca.handle_timer(event, wanted));
+            self.drive(node, cluster, |foca, actions| foca.handle_timer(event, actions));
         }
     }
 
     /// Returns each member's gossip state, identity and SWIM incarnation number.
-    fn members(&self) -> BTreeMap<Uid, Member<Name>> {
+    fn members(&self) -> BTreeMap<Uid, Member<GossipIdentity>> {
         let members = self.foca.iter_membership_state();
         members.map(|member| (member.id().uid, member.clone())).collect()
     }
 }
 
-fn own_name(node: &Node) -> Name {
-    Name { uid: node.uid, start: node.identity.start().count, returned: 0 }
+fn own_identity(node: &Node) -> GossipIdentity {
+    GossipIdentity { uid: node.uid, start: node.identity.start().count, rejoins: 0 }
 }
 
-impl Detector {
+impl FailureDetector {
     /// Creates the failure detector for `node`.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node: Arc::clone(node), swim: Mutex::default() })
@@ -169,67 +171,74 @@ impl Detector {
 
     /// Monitors the other members until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut look = tokio::time::interval(CHECK_INTERVAL);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut digest = 0;
         loop {
             look.tick().await;
             let Ok(cluster) = self.node.cluster() else { continue };
             if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
-                self.take_members(&cluster);
+                self.sync_members(&cluster);
             }
             if let Some(swim) = lock(&self.swim).as_mut() {
-                look_around(&self.node, &cluster, swim);
+                check_peers(&self.node, &cluster, swim);
             }
         }
     }
 
     /// Replaces the gossip member list with the layout's members. New members need no discovery,
     /// and former members are no longer probed.
-    fn take_members(&self, cluster: &Cluster) {
+    fn sync_members(&self, cluster: &Cluster) {
         let node = &self.node;
         let mut swim = lock(&self.swim);
         let swim = swim.get_or_insert_with(|| Swim::new(node));
         let now_ms = now_ms(node);
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
         for uid in cluster.peers.keys() {
-            swim.watches.entry(*uid).or_insert_with(|| Watch::new(now_ms));
+            swim.watches.entry(*uid).or_insert_with(|| LivenessMonitor::new(now_ms));
         }
         let known = swim.foca.iter_membership_state().map(|member| *member.id());
         let gone =
             known.filter(|name| name.uid != node.uid && !cluster.peers.contains_key(&name.uid));
-        let gone: Vec<Member<Name>> = gone.map(Member::down).collect();
-        let members = cluster.peers.keys().map(|uid| Member::alive(Name::unmet(*uid)));
-        let all: Vec<Member<Name>> = gone.into_iter().chain(members).collect();
+        let gone: Vec<Member<GossipIdentity>> = gone.map(Member::down).collect();
+        let members =
+            cluster.peers.keys().map(|uid| Member::alive(GossipIdentity::placeholder(*uid)));
+        let all: Vec<Member<GossipIdentity>> = gone.into_iter().chain(members).collect();
         // Do not broadcast these updates, because every node has the layout.
-        swim.drive(node, cluster, |foca, wanted| foca.apply_many(all.into_iter(), false, wanted));
+        swim.drive(node, cluster, |foca, actions| foca.apply_many(all.into_iter(), false, actions));
     }
 
     /// Handles a gossip packet from a peer.
-    pub fn hear(&self, cluster: &Cluster, from: Uid, packet: &[u8]) -> Result<(), Failure> {
+    pub fn handle_packet(
+        &self,
+        cluster: &Cluster,
+        from: Uid,
+        packet: &[u8],
+    ) -> Result<(), Failure> {
         let is_member = |uid| uid == self.node.uid || cluster.peers.contains_key(&uid);
-        let packet = gossip::admit(packet, from, is_member)
-            .map_err(|error| errors::argument("invalid gossip packet", error.to_string()))?;
+        let packet = gossip::sanitize(packet, from, is_member).map_err(|error| {
+            errors::invalid_argument("invalid gossip packet", error.to_string())
+        })?;
         if let Some(swim) = lock(&self.swim).as_mut() {
-            swim.drive(&self.node, cluster, |foca, wanted| foca.handle_data(&packet, wanted));
+            swim.drive(&self.node, cluster, |foca, actions| foca.handle_data(&packet, actions));
         }
         Ok(())
     }
 }
 
-fn look_around(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
+fn check_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     let now = clock::now();
-    let away = now.duration_since(std::mem::replace(&mut swim.looked, now));
-    if away >= Duration::from_millis(AWAY_AFTER_MS) {
+    let away = now.duration_since(std::mem::replace(&mut swim.last_check, now));
+    if away >= Duration::from_millis(PAUSE_THRESHOLD_MS) {
         // This node was paused and could not receive anything, so postpone the timers instead of
         // suspecting its peers.
         let timers = std::mem::take(&mut swim.timers).into_iter();
         swim.timers = timers.map(|((at, number), event)| ((at + away, number), event)).collect();
     }
-    let name = own_name(node);
+    let name = own_identity(node);
     if name.start > swim.foca.identity().start {
         // The start count has increased because a peer reported later starts of this node.
-        swim.drive(node, cluster, |foca, wanted| foca.change_identity(name, wanted));
+        swim.drive(node, cluster, |foca, actions| foca.change_identity(name, actions));
     }
     swim.drive_timers(node, cluster);
     let members = swim.members();
@@ -237,57 +246,57 @@ fn look_around(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     for peer in cluster.peers.values() {
         if let Some(member) = members.get(&peer.uid) {
             let witnessed = linked > usize::from(peer.is_usable());
-            look_at(node, cluster, swim, (peer, member), witnessed);
+            check_peer(node, cluster, swim, (peer, member), witnessed);
         }
     }
 }
 
-fn look_at(
+fn check_peer(
     node: &Arc<Node>,
     cluster: &Cluster,
     swim: &mut Swim,
-    (peer, member): (&Peer, &Member<Name>),
+    (peer, member): (&Peer, &Member<GossipIdentity>),
     witnessed: bool,
 ) {
     let Some(watch) = swim.watches.get_mut(&peer.uid) else { return };
-    let look = Look {
+    let look = Observation {
         gossip: match member.state() {
-            foca::State::Alive => Gossip::Alive,
-            foca::State::Suspect => Gossip::Suspect,
-            foca::State::Down => Gossip::Down,
+            foca::State::Alive => GossipState::Alive,
+            foca::State::Suspect => GossipState::Suspect,
+            foca::State::Down => GossipState::Down,
         },
-        met: *member.id() != Name::unmet(peer.uid),
+        seen: *member.id() != GossipIdentity::placeholder(peer.uid),
         linked: peer.is_usable(),
         witnessed,
         now_ms: now_ms(node),
     };
-    let step = watch.look(look);
-    conclude(node, cluster, peer, watch.state(), look.linked);
-    let say = |state| Member::new(*member.id(), member.incarnation(), state);
-    let said = match step {
+    let step = watch.observe(look);
+    update_liveness(node, cluster, peer, watch.state(), look.linked);
+    let with_state = |state| Member::new(*member.id(), member.incarnation(), state);
+    let update = match step {
         None => return,
-        Some(Step::Greet) => {
-            swim.drive(node, cluster, |foca, wanted| foca.announce(*member.id(), wanted));
+        Some(LivenessAction::Announce) => {
+            swim.drive(node, cluster, |foca, actions| foca.announce(*member.id(), actions));
             return;
         }
-        Some(Step::Accuse) => say(foca::State::Suspect),
-        Some(Step::Declare) => say(foca::State::Down),
+        Some(LivenessAction::Suspect) => with_state(foca::State::Suspect),
+        Some(LivenessAction::DeclareDown) => with_state(foca::State::Down),
     };
-    swim.drive(node, cluster, |foca, wanted| {
-        foca.apply_many([said].into_iter(), true, &mut *wanted)?;
-        foca.gossip(wanted)
+    swim.drive(node, cluster, |foca, actions| {
+        foca.apply_many([update].into_iter(), true, &mut *actions)?;
+        foca.gossip(actions)
     });
 }
 
 /// Stores the peer's liveness state, and adds an event if it changed between up and down.
-fn conclude(node: &Node, cluster: &Cluster, peer: &Peer, state: State, linked: bool) {
-    if !node.opinions.conclude(peer.uid, state, linked) {
+fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, linked: bool) {
+    if !node.liveness.update(peer.uid, state, linked) {
         return;
     }
     let name = cluster.name_of(peer.uid);
-    match state.settled() {
+    match state.suspect_as_up() {
         State::Down => {
-            node.events.add(Level::Degraded, format!("{name} down: {}", peer.why_not()));
+            node.events.add(Level::Degraded, format!("{name} down: {}", peer.unavailable_reason()));
         }
         _ => node.events.add(Level::Ok, format!("{name} up")),
     }

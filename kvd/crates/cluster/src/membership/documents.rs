@@ -4,7 +4,8 @@
 use crate::node::wire;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    Control, History, HistoryError, Mark, Marks, Parts, Past, Settled,
+    History, HistoryError, PartitionSet, PastLayout, RebalanceControl, SettledLayout,
+    TransitionMark, TransitionMarks,
 };
 use kvd_core::placement::layout::Layout;
 use prost::Message;
@@ -15,40 +16,43 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Encodes the history for a peer that already has the layouts in `known`.
-pub fn told(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
-    let mut told = named_only(history);
-    let mut there: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
+pub fn to_wire(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
+    let mut result = to_wire_ids_only(history);
+    let mut earlier: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
     for layout in history.layouts() {
         if !known.contains(&layout.id()) {
-            let base = layout.parents().iter().find_map(|id| there.get(id));
+            let base = layout.parents().iter().find_map(|id| earlier.get(id));
             match base {
-                Some(base) => told.deltas.push(v1::LayoutDelta {
+                Some(base) => result.deltas.push(v1::LayoutDelta {
                     base_id: base.id().to_bytes().to_vec().into(),
-                    delta: layout.delta(base).into(),
+                    delta: layout.encode_delta(base).into(),
                 }),
-                None => told.layouts.push(layout.encode().into()),
+                None => result.layouts.push(layout.encode().into()),
             }
         }
-        there.insert(layout.id(), layout);
+        earlier.insert(layout.id(), layout);
     }
-    told
+    result
 }
 
 /// Encodes the history with layout IDs only, omitting the layouts themselves.
-fn named_only(history: &History) -> v1::History {
-    let settled = |(id, settled): (&LayoutId, &Settled)| v1::Settled {
+fn to_wire_ids_only(history: &History) -> v1::History {
+    let settled = |(id, settled): (&LayoutId, &SettledLayout)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
         at_ms: settled.at_ms,
         past: settled.past.iter().map(past_to_wire).collect(),
     };
-    let mark = |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &Mark)| v1::Marks {
-        uid: uid.to_bytes().to_vec().into(),
-        layout_id: layout.to_bytes().to_vec().into(),
-        keyspace: keyspace.0,
-        bits: mark.synced.bits().max(mark.closed.bits()),
-        synced: of_bits(&mark.synced, mark.closed.bits()),
-        closed: of_bits(&mark.closed, mark.synced.bits()),
-    };
+    let mark =
+        |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &TransitionMark)| {
+            v1::Marks {
+                uid: uid.to_bytes().to_vec().into(),
+                layout_id: layout.to_bytes().to_vec().into(),
+                keyspace: keyspace.0,
+                bits: mark.synced.bits().max(mark.closed.bits()),
+                synced: parts_to_wire(&mark.synced, mark.closed.bits()),
+                closed: parts_to_wire(&mark.closed, mark.synced.bits()),
+            }
+        };
     let left = |(uid, layout): (&Uid, &LayoutId)| v1::Left {
         uid: uid.to_bytes().to_vec().into(),
         layout_id: layout.to_bytes().to_vec().into(),
@@ -60,7 +64,7 @@ fn named_only(history: &History) -> v1::History {
         deltas: Vec::new(),
         settled: history.settled().iter().map(settled).collect(),
         marks: history.marks().iter().map(mark).collect(),
-        left: history.left().iter().map(left).collect(),
+        left: history.acknowledged().iter().map(left).collect(),
         control: Some(v1::OpControl {
             stamp: control.stamp,
             paused: control.paused,
@@ -71,11 +75,11 @@ fn named_only(history: &History) -> v1::History {
 
 /// Encodes a partition set with at least `bits` partition bits, so that both sets of a mark have
 /// the same resolution.
-fn of_bits(parts: &Parts, bits: u32) -> bytes::Bytes {
+fn parts_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }
 
-fn past_to_wire(past: &Past) -> v1::PastLayout {
+fn past_to_wire(past: &PastLayout) -> v1::PastLayout {
     v1::PastLayout {
         id: past.id.to_bytes().to_vec().into(),
         depth: past.depth,
@@ -86,15 +90,15 @@ fn past_to_wire(past: &Past) -> v1::PastLayout {
 
 /// The result of decoding a history received from a peer.
 #[derive(Debug)]
-pub enum Heard {
+pub enum DecodedHistory {
     /// The complete history.
-    All(History),
+    Complete(History),
     /// The message refers to these layouts, which are neither included nor known locally.
     Missing(Vec<LayoutId>),
 }
 
 /// Returns the IDs of the layouts that a message refers to.
-pub fn names(wire: &v1::History) -> BTreeSet<LayoutId> {
+pub fn layout_ids(wire: &v1::History) -> BTreeSet<LayoutId> {
     wire.layout_ids.iter().filter_map(|id| wire::layout_id(id)).collect()
 }
 
@@ -102,58 +106,61 @@ pub fn names(wire: &v1::History) -> BTreeSet<LayoutId> {
 ///
 /// # Errors
 /// Returns a description of the problem if the message is malformed.
-pub fn heard(
+pub fn from_wire(
     wire: &v1::History,
     have: impl Fn(LayoutId) -> Option<Arc<Layout>>,
-) -> Result<Heard, String> {
-    let mut told: BTreeMap<LayoutId, Arc<Layout>> = BTreeMap::new();
+) -> Result<DecodedHistory, String> {
+    let mut result: BTreeMap<LayoutId, Arc<Layout>> = BTreeMap::new();
     let mut missing = BTreeSet::new();
     for bytes in &wire.layouts {
         let layout = Layout::decode(bytes).map_err(|error| error.to_string())?;
-        told.insert(layout.id(), Arc::new(layout));
+        result.insert(layout.id(), Arc::new(layout));
     }
     for it in &wire.deltas {
         let base = layout_id(&it.base_id)?;
-        match told.get(&base).cloned().or_else(|| have(base)) {
+        match result.get(&base).cloned().or_else(|| have(base)) {
             Some(base) => {
                 let layout = Layout::from_delta(&base, &it.delta).map_err(|e| e.to_string())?;
-                told.insert(layout.id(), Arc::new(layout));
+                result.insert(layout.id(), Arc::new(layout));
             }
             None => _ = missing.insert(base),
         }
     }
     for id in &wire.layout_ids {
-        if let Entry::Vacant(place) = told.entry(layout_id(id)?) {
-            match have(*place.key()) {
-                Some(layout) => _ = place.insert(layout),
-                None => _ = missing.insert(place.into_key()),
+        if let Entry::Vacant(entry) = result.entry(layout_id(id)?) {
+            match have(*entry.key()) {
+                Some(layout) => _ = entry.insert(layout),
+                None => _ = missing.insert(entry.into_key()),
             }
         }
     }
     if !missing.is_empty() {
-        return Ok(Heard::Missing(missing.into_iter().collect()));
+        return Ok(DecodedHistory::Missing(missing.into_iter().collect()));
     }
-    let layouts = told.into_values().collect();
-    history_of(layouts, wire).map(Heard::All)
+    let layouts = result.into_values().collect();
+    build_history(layouts, wire).map(DecodedHistory::Complete)
 }
 
-fn history_of(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, String> {
+fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, String> {
     let mut settled = BTreeMap::new();
     for it in &wire.settled {
         let past = it.past.iter().map(past_from_wire).collect::<Result<_, _>>()?;
-        settled.insert(layout_id(&it.layout_id)?, Settled { at_ms: it.at_ms, past });
+        settled.insert(layout_id(&it.layout_id)?, SettledLayout { at_ms: it.at_ms, past });
     }
-    let mut marks = Marks::default();
+    let mut marks = TransitionMarks::default();
     for it in &wire.marks {
         let key = (layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), uid(&it.uid)?);
-        let parts = |bytes: &[u8]| Parts::from_bytes(it.bits, bytes).ok_or("partition set does not match the partition count");
-        let mark = Mark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
+        let parts = |bytes: &[u8]| {
+            PartitionSet::from_bytes(it.bits, bytes)
+                .ok_or("partition set does not match the partition count")
+        };
+        let mark = TransitionMark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
         marks.put(key, &mark);
     }
     let left = wire.left.iter().map(|it| Ok((uid(&it.uid)?, layout_id(&it.layout_id)?)));
     let left = left.collect::<Result<_, String>>()?;
     let control = wire.control.unwrap_or_default();
-    let control = Control {
+    let control = RebalanceControl {
         stamp: control.stamp,
         paused: control.paused,
         bytes_per_second: control.bytes_per_second,
@@ -162,8 +169,8 @@ fn history_of(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, 
     history.map_err(|error: HistoryError| error.to_string())
 }
 
-fn past_from_wire(past: &v1::PastLayout) -> Result<Past, String> {
-    Ok(Past {
+fn past_from_wire(past: &v1::PastLayout) -> Result<PastLayout, String> {
+    Ok(PastLayout {
         id: layout_id(&past.id)?,
         depth: past.depth,
         note: past.note.to_vec(),
@@ -182,7 +189,7 @@ fn uid(bytes: &[u8]) -> Result<Uid, String> {
 
 /// Encodes the history for storage, without its layouts. Returns the encoding and its digest.
 pub fn encode(history: &History) -> (Vec<u8>, u64) {
-    let bytes = named_only(history).encode_to_vec();
+    let bytes = to_wire_ids_only(history).encode_to_vec();
     let digest: [u8; 32] = Sha256::digest(&bytes).into();
     let digest = digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes");
     (bytes, u64::from_be_bytes(*digest))
@@ -197,9 +204,9 @@ pub fn decode(
     stored: impl Fn(LayoutId) -> Option<Arc<Layout>>,
 ) -> Result<History, String> {
     let wire = v1::History::decode(bytes).map_err(|error| error.to_string())?;
-    match heard(&wire, stored)? {
-        Heard::All(history) => Ok(history),
-        Heard::Missing(ids) => Err(format!("{} layouts are missing", ids.len())),
+    match from_wire(&wire, stored)? {
+        DecodedHistory::Complete(history) => Ok(history),
+        DecodedHistory::Missing(ids) => Err(format!("{} layouts are missing", ids.len())),
     }
 }
 
@@ -212,7 +219,7 @@ mod tests {
         history.layouts().iter().map(|layout| layout.id()).collect()
     }
 
-    fn of(history: &History, id: LayoutId) -> Option<Arc<Layout>> {
+    fn find_layout(history: &History, id: LayoutId) -> Option<Arc<Layout>> {
         history.layouts().iter().find(|layout| layout.id() == id).cloned()
     }
 
@@ -222,43 +229,51 @@ mod tests {
         let first = samples::layout(&[1; 5], 1);
         let weightier =
             kvd_core::placement::layout::Member { weight: 3, ..first.members()[2].clone() };
-        let child = first.changed(&[Change::Set(weightier)], Vec::new(), None).unwrap();
+        let child = first.with_changes(&[Change::Set(weightier)], Vec::new(), None).unwrap();
         let before = History::new(first);
         let after = before.with_child(child).unwrap();
         (before, after)
     }
 
     #[test]
-    fn a_layout_is_told_to_who_lacks_it_and_as_a_change_of_what_it_has() {
+    fn missing_layout_is_sent_as_delta_and_known_layout_is_omitted() {
         let (before, after) = before_and_after();
-        let wire = told(&after, &ids(&before));
+        let wire = to_wire(&after, &ids(&before));
         assert_eq!((wire.layouts.len(), wire.deltas.len()), (0, 1));
         assert!(wire.deltas[0].delta.len() < after.head().encode().len() / 4);
-        let Heard::All(heard_it) = heard(&wire, |id| of(&before, id)).unwrap() else { panic!() };
-        assert_eq!(heard_it, after);
-        let again = told(&after, &ids(&after));
+        let DecodedHistory::Complete(decoded) =
+            from_wire(&wire, |id| find_layout(&before, id)).unwrap()
+        else {
+            panic!()
+        };
+        assert_eq!(decoded, after);
+        let again = to_wire(&after, &ids(&after));
         assert!(again.layouts.is_empty() && again.deltas.is_empty());
     }
 
     #[test]
-    fn who_has_nothing_is_told_all_and_who_lacks_what_was_named_says_so() {
+    fn blank_peer_gets_full_history_and_missing_layouts_are_reported() {
         let (before, after) = before_and_after();
-        let whole = told(&after, &BTreeSet::new());
+        let whole = to_wire(&after, &BTreeSet::new());
         assert_eq!((whole.layouts.len(), whole.deltas.len()), (1, 1));
-        let Heard::All(heard_it) = heard(&whole, |_| None).unwrap() else { panic!() };
-        assert_eq!(heard_it, after);
-        let wire = told(&after, &ids(&before));
-        let Heard::Missing(missing) = heard(&wire, |_| None).unwrap() else { panic!() };
+        let DecodedHistory::Complete(decoded) = from_wire(&whole, |_| None).unwrap() else {
+            panic!()
+        };
+        assert_eq!(decoded, after);
+        let wire = to_wire(&after, &ids(&before));
+        let DecodedHistory::Missing(missing) = from_wire(&wire, |_| None).unwrap() else {
+            panic!()
+        };
         assert_eq!(missing, ids(&after).into_iter().collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_is_stored_beside_the_layouts_names_them() {
+    fn stored_history_refers_to_layouts_by_id() {
         let (_, after) = before_and_after();
         let (bytes, _) = encode(&after);
         assert!(bytes.len() < 100);
-        assert_eq!(decode(&bytes, |id| of(&after, id)).unwrap(), after);
-        let damaged = decode(&bytes, |_| None).unwrap_err();
-        assert_eq!(damaged, "2 layouts are missing");
+        assert_eq!(decode(&bytes, |id| find_layout(&after, id)).unwrap(), after);
+        let error = decode(&bytes, |_| None).unwrap_err();
+        assert_eq!(error, "2 layouts are missing");
     }
 }

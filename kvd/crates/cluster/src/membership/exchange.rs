@@ -4,16 +4,16 @@
 //! is up. The other nodes pull it: every message carries a digest of its sender's layout history,
 //! and a node that sees a different digest exchanges histories with that peer and merges them.
 
-use super::documents::{self, Heard};
+use super::documents::{self, DecodedHistory};
 use super::witness;
 use crate::node::lane::CallError;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_failure;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
-use kvd_core::placement::history::{History, HistoryError, OPEN_MAX};
+use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::Layout;
-use kvd_core::version::context::Sealer;
+use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
@@ -32,37 +32,38 @@ const FACT_HISTORY: &str = "history";
 
 /// Returns the name of the metadata entry for a layout. Each layout is stored once, separately from
 /// the frequently changing transition progress.
-fn layout_fact(id: LayoutId) -> String {
+fn layout_entry_name(id: LayoutId) -> String {
     format!("layout {id}")
 }
 
 /// Time limit and polling interval for a change that waits because there are too many active
 /// layouts.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
-const ROOM_PAUSE: Duration = Duration::from_millis(50);
+const LAYOUT_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Delay before changes are pushed to peers, so that several are sent together.
-const TELL_AFTER: Duration = Duration::from_millis(20);
+const PUSH_DELAY: Duration = Duration::from_millis(20);
 
 /// Restores the cluster state that this node had persisted when it stopped, if any.
 pub fn resume(node: &Arc<Node>) -> Result<(), String> {
-    let fact = |name| node.store.fact(name).map_err(|error: StoreError| error.to_string());
+    let fact = |name| node.store.node_metadata(name).map_err(|error: StoreError| error.to_string());
     let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(()) };
-    let damaged = |error: String| format!("the stored layout history is corrupt: {error}");
+    let corrupt = |error: String| format!("the stored layout history is corrupt: {error}");
     let history = match (fact(FACT_HISTORY)?, fact(FACT_LAYOUT)?) {
         (Some(history), _) => {
             let stored = |id| {
-                let bytes = node.store.fact(&layout_fact(id)).ok().flatten()?;
+                let bytes = node.store.node_metadata(&layout_entry_name(id)).ok().flatten()?;
                 Layout::decode(&bytes).ok().map(Arc::new)
             };
-            documents::decode(&history, stored).map_err(damaged)?
+            documents::decode(&history, stored).map_err(corrupt)?
         }
         (None, Some(layout)) => {
-            History::new(Layout::decode(&layout).map_err(|error| damaged(error.to_string()))?)
+            History::new(Layout::decode(&layout).map_err(|error| corrupt(error.to_string()))?)
         }
         (None, None) => return Ok(()),
     };
-    let (id, secret) = cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
+    let (id, secret) =
+        cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
     let digest = documents::encode(&history).1;
@@ -78,17 +79,17 @@ fn install(node: &Node, id: ClusterId, secret: [u8; 16], (history, digest): (His
         let kept = before.as_ref().and_then(|cluster| cluster.peers.get(&member.uid));
         let kept = kept.filter(|peer| peer.address == member.address).cloned();
         let peer = kept.unwrap_or_else(|| {
-            Peer::new(member.uid, member.address, witness::remembered(node, member.uid))
+            Peer::new(member.uid, member.address, witness::load_start(node, member.uid))
         });
         peers.insert(member.uid, peer);
     }
-    let sealer = Sealer::new(id, secret);
+    let sealer = ContextSealer::new(id, secret);
     let layout = Arc::clone(history.head());
     let history = Arc::new(history);
     let cluster = Arc::new(Cluster { id, sealer, secret, layout, history, digest, peers });
-    node.opinions.take_members(&cluster.peers);
+    node.liveness.sync_members(&cluster.peers);
     node.layouts.install(Arc::clone(&cluster));
-    node.intake.changed.notify_one();
+    node.admission.changed.notify_one();
     let before = before.iter().flat_map(|cluster| cluster.peers.values());
     let stays =
         |peer: &Arc<Peer>| cluster.peers.get(&peer.uid).is_some_and(|now| Arc::ptr_eq(now, peer));
@@ -96,7 +97,7 @@ fn install(node: &Node, id: ClusterId, secret: [u8; 16], (history, digest): (His
 }
 
 /// Persists the cluster identity and its layouts, then installs them.
-pub(super) async fn settle(
+pub(super) async fn persist_and_install(
     node: &Arc<Node>,
     id: ClusterId,
     secret: [u8; 16],
@@ -110,16 +111,16 @@ pub(super) async fn settle(
     // precedes the history, which is ignored without it. The identity never changes, so it is
     // written only once.
     for layout in history.layouts() {
-        let name = layout_fact(layout.id());
-        let there = node.store.fact(&name).map_err(|error| store_failure(&error))?;
-        if there.is_none() {
-            put_fact(node, &name, layout.encode()).await?;
+        let name = layout_entry_name(layout.id());
+        let existing = node.store.node_metadata(&name).map_err(|error| store_failure(&error))?;
+        if existing.is_none() {
+            put_metadata(node, &name, layout.encode()).await?;
         }
     }
     if before.is_none() {
-        put_fact(node, FACT_CLUSTER, cluster).await?;
+        put_metadata(node, FACT_CLUSTER, cluster).await?;
     }
-    put_fact(node, FACT_HISTORY, encoded).await?;
+    put_metadata(node, FACT_HISTORY, encoded).await?;
     let stays: BTreeSet<LayoutId> = history.layouts().iter().map(|it| it.id()).collect();
     install(node, id, secret, (history, digest));
     // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
@@ -127,13 +128,13 @@ pub(super) async fn settle(
     // is still stored.
     let before = before.iter().flat_map(|cluster| cluster.history.layouts());
     for gone in before.filter(|layout| !stays.contains(&layout.id())) {
-        drop(node.store.put_fact(&layout_fact(gone.id()), Vec::new()));
+        drop(node.store.put_node_metadata(&layout_entry_name(gone.id()), Vec::new()));
     }
     Ok(())
 }
 
-async fn put_fact(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
-    let stored = node.store.put_fact(name, value).await;
+async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
+    let stored = node.store.put_node_metadata(name, value).await;
     stored.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
@@ -147,7 +148,7 @@ pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) {
 
 /// Runs [`exchange_layouts`] on the node runtime, so that other changes that queue behind it do not
 /// wait for the lower-priority client threads.
-async fn exchange_for_a_request(node: &Arc<Node>, peer: &Arc<Peer>) {
+async fn exchange_on_node_runtime(node: &Arc<Node>, peer: &Arc<Peer>) {
     let (this, peer) = (Arc::clone(node), Arc::clone(peer));
     let exchange = node.run(async move { exchange_layouts(&this, &peer).await });
     let _ = exchange.await; // the node may be stopping
@@ -162,9 +163,9 @@ async fn push_layouts(
     // Two attempts suffice: the second includes any layouts that the peer was wrongly assumed to
     // have.
     for _ in 0..2 {
-        let history = documents::told(&cluster.history, &peer.layouts());
-        let told = history.layouts.iter().chain(history.deltas.iter().map(|it| &it.delta));
-        let bytes = told.map(|bytes| bytes.len()).sum();
+        let history = documents::to_wire(&cluster.history, &peer.layouts());
+        let payloads = history.layouts.iter().chain(history.deltas.iter().map(|it| &it.delta));
+        let bytes = payloads.map(|bytes| bytes.len()).sum();
         let body = call::Body::Layout(LayoutCall { history: Some(history) });
         let answer = peer.call(body, bytes, until).await;
         let (theirs, missing) = match answer.map_err(|error: CallError| error.text())? {
@@ -173,9 +174,11 @@ async fn push_layouts(
             }
             _ => return Err("sent an unexpected response type".into()),
         };
-        peer.has_layouts(documents::names(&theirs));
-        if let Heard::All(theirs) = documents::heard(&theirs, |id| have(cluster, id))? {
-            learn(node, &theirs).await.map_err(|failure| failure.what)?;
+        peer.set_layouts(documents::layout_ids(&theirs));
+        if let DecodedHistory::Complete(theirs) =
+            documents::from_wire(&theirs, |id| find_layout(cluster, id))?
+        {
+            merge_history(node, &theirs).await.map_err(|failure| failure.what)?;
         }
         if missing.is_empty() {
             return Ok(());
@@ -184,79 +187,86 @@ async fn push_layouts(
     Err("still lacks layouts that were sent to it".into())
 }
 
-fn have(cluster: &Cluster, id: LayoutId) -> Option<Arc<Layout>> {
+fn find_layout(cluster: &Cluster, id: LayoutId) -> Option<Arc<Layout>> {
     cluster.history.layouts().iter().find(|layout| layout.id() == id).cloned()
 }
 
 /// Merges the history that a peer sent, and returns this node's history in response.
-pub async fn layout_shown(node: &Arc<Node>, shown: LayoutCall) -> Result<LayoutAnswer, Failure> {
+pub async fn handle_layout_call(
+    node: &Arc<Node>,
+    received: LayoutCall,
+) -> Result<LayoutAnswer, Failure> {
     let (mut theirs, mut missing) = (BTreeSet::new(), Vec::new());
-    if let Some(shown) = shown.history {
+    if let Some(received) = received.history {
         let cluster = node.cluster()?;
-        theirs = documents::names(&shown);
-        let malformed = |why| errors::argument("malformed layout history", why);
-        match documents::heard(&shown, |id| have(&cluster, id)).map_err(malformed)? {
-            Heard::All(shown) => learn(node, &shown).await?,
-            Heard::Missing(ids) => missing = ids,
+        theirs = documents::layout_ids(&received);
+        let malformed = |why| errors::invalid_argument("malformed layout history", why);
+        match documents::from_wire(&received, |id| find_layout(&cluster, id)).map_err(malformed)? {
+            DecodedHistory::Complete(received) => merge_history(node, &received).await?,
+            DecodedHistory::Missing(ids) => missing = ids,
         }
     }
-    let ours = documents::told(&node.cluster()?.history, &theirs);
+    let ours = documents::to_wire(&node.cluster()?.history, &theirs);
     let missing = missing.into_iter().map(|id| id.to_bytes().to_vec().into());
     Ok(LayoutAnswer { history: Some(ours), missing: missing.collect() })
 }
 
-async fn learn(node: &Arc<Node>, theirs: &History) -> Result<(), Failure> {
+async fn merge_history(node: &Arc<Node>, theirs: &History) -> Result<(), Failure> {
     // Most exchanges contain nothing new, so check before taking the lock.
     let cluster = node.cluster()?;
-    if cluster.history.join(theirs).is_ok_and(|joined| joined == *cluster.history) {
+    if cluster.history.merge(theirs).is_ok_and(|merged| merged == *cluster.history) {
         return Ok(());
     }
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    learn_locked(node, &cluster, theirs).await
+    merge_history_locked(node, &cluster, theirs).await
 }
 
-pub(super) async fn learn_locked(
+pub(super) async fn merge_history_locked(
     node: &Arc<Node>,
     cluster: &Cluster,
     theirs: &History,
 ) -> Result<(), Failure> {
-    let joined = cluster.history.join(theirs);
-    let joined = joined.map_err(|error| errors::stranger(error.to_string()))?;
-    if joined == *cluster.history {
+    let merged = cluster.history.merge(theirs);
+    let merged = merged.map_err(|error| errors::not_a_member(error.to_string()))?;
+    if merged == *cluster.history {
         return Ok(());
     }
-    replace(node, cluster, joined).await
+    replace_history(node, cluster, merged).await
 }
 
 /// Persists and installs `next` in place of the current history, and schedules a push to the peers.
-async fn replace(node: &Arc<Node>, cluster: &Cluster, next: History) -> Result<(), Failure> {
+async fn replace_history(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    next: History,
+) -> Result<(), Failure> {
     let (before, depth) = (cluster.layout.id(), next.head().depth());
     let (was_settled, is_settled) = (cluster.history.is_settled(), next.is_settled());
     let is_new = next.head().id() != before;
-    settle(node, cluster.id, cluster.secret, next).await?;
+    persist_and_install(node, cluster.id, cluster.secret, next).await?;
     if is_new {
         node.events.add(Level::Ok, format!("layout changed to ring {depth}"));
     }
     if !was_settled && is_settled {
         node.events.add(Level::Ok, format!("ring {depth} is settled: rebalancing is complete"));
     }
-    node.layouts.untold.notify_one();
+    node.layouts.push_needed.notify_one();
     Ok(())
 }
 
 /// Updates and persists the layout history, and schedules a push to the peers. `update` receives
 /// the current history and returns `None` to leave it unchanged. Returns whether the history
 /// changed.
-pub async fn grow(
+pub async fn update_history(
     node: &Arc<Node>,
-    grow: impl FnOnce(&History) -> Result<Option<History>, Failure>,
+    update: impl FnOnce(&History) -> Result<Option<History>, Failure>,
 ) -> Result<bool, Failure> {
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    match grow(&cluster.history)? {
+    match update(&cluster.history)? {
         Some(next) if next != *cluster.history => {
-            replace(node, &cluster, next).await?;
+            replace_history(node, &cluster, next).await?;
             Ok(true)
         }
         _ => Ok(false),
@@ -265,11 +275,11 @@ pub async fn grow(
 
 /// Pushes the layout history to every usable peer whose digest differs, and waits for the pushes to
 /// finish.
-pub async fn tell_all(node: &Arc<Node>) {
+pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
     let until = clock::now() + EXCHANGE_TIMEOUT;
     let behind = cluster.peers.values().filter(|peer| peer.is_usable());
-    let behind = behind.filter(|peer| peer.history() != Some(cluster.digest));
+    let behind = behind.filter(|peer| peer.history_digest() != Some(cluster.digest));
     let pushes = behind.map(|peer| async {
         if let Err(why) = push_layouts(node, &cluster, peer, until).await {
             tracing::warn!(
@@ -283,11 +293,11 @@ pub async fn tell_all(node: &Arc<Node>) {
 }
 
 /// Pushes local history changes to the peers until the node stops.
-pub async fn keep_telling(node: Arc<Node>) {
+pub async fn run_push_loop(node: Arc<Node>) {
     loop {
-        node.layouts.untold.notified().await;
-        tokio::time::sleep(TELL_AFTER).await;
-        tell_all(&node).await;
+        node.layouts.push_needed.notified().await;
+        tokio::time::sleep(PUSH_DELAY).await;
+        push_to_peers(&node).await;
     }
 }
 
@@ -295,20 +305,21 @@ pub async fn keep_telling(node: Arc<Node>) {
 /// newer one, the peer catches up instead.
 pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
     match with.and_then(|uid| cluster.peers.get(&uid)) {
-        Some(peer) => exchange_for_a_request(node, peer).await,
+        Some(peer) => exchange_on_node_runtime(node, peer).await,
         None => tokio::task::yield_now().await,
     }
 }
 
 /// Fetches a layout from the peer that referred to it, unless it is already known. Returns whether
 /// this node now knows it.
-pub async fn learn_of(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
-    let knows = |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.knows(layout));
+pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
+    let knows =
+        |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.knows_layout(layout));
     if !knows(node)
         && let Ok(cluster) = node.cluster()
         && let Some(peer) = cluster.peers.get(&peer)
     {
-        exchange_for_a_request(node, peer).await;
+        exchange_on_node_runtime(node, peer).await;
     }
     knows(node)
 }
@@ -322,16 +333,16 @@ pub async fn commit(
     let mut id = LayoutId(0);
     // Most transitions finish within a second, so wait briefly instead of failing a rapid series of
     // changes.
-    let until = clock::now() + ROOM_TIMEOUT;
-    while node.cluster()?.history.layouts().len() >= OPEN_MAX && clock::now() < until {
-        tokio::time::sleep(ROOM_PAUSE).await;
+    let until = clock::now() + LAYOUT_SLOT_TIMEOUT;
+    while node.cluster()?.history.layouts().len() >= ACTIVE_LAYOUTS_MAX && clock::now() < until {
+        tokio::time::sleep(LAYOUT_SLOT_POLL_INTERVAL).await;
     }
-    grow(node, |history| {
+    update_history(node, |history| {
         let child = make(history)?;
         id = child.id();
         let next = history.with_child(child).map_err(|error| match &error {
-            HistoryError::Layout(error) => errors::layout_refused(error),
-            _ => errors::plan_refused(
+            HistoryError::Layout(error) => errors::layout_rejected(error),
+            _ => errors::plan_rejected(
                 error.to_string(),
                 "wait for a running operation to finish\nkvctl ops list",
             ),
@@ -339,6 +350,6 @@ pub async fn commit(
         Ok(Some(next))
     })
     .await?;
-    tell_all(node).await;
+    push_to_peers(node).await;
     Ok(id)
 }

@@ -1,7 +1,7 @@
 //! Cluster formation: creating a cluster from blank nodes, and joining one by invitation.
 
-use super::documents::{self, Heard};
-use super::exchange::{learn_locked, settle};
+use super::documents::{self, DecodedHistory};
+use super::exchange::{merge_history_locked, persist_and_install};
 use super::levels;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time that cluster creation waits for links to all members.
-const MEET_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from blank nodes, which must include this node.
 pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
@@ -40,25 +40,31 @@ pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), F
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
-        let why = format!("send the request to one of the listed members, or add this node ({}) to the list", node.address);
-        return Err(errors::argument("the node that received the request is not in the member list", why));
+        let why = format!(
+            "send the request to one of the listed members, or add this node ({}) to the list",
+            node.address
+        );
+        return Err(errors::invalid_argument(
+            "the node that received the request is not in the member list",
+            why,
+        ));
     }
     let default = default_keyspace(request.default_keyspace, members.len())?;
-    let layout =
-        Layout::genesis(&request.name, members, default).map_err(|e| errors::layout_refused(&e))?;
+    let layout = Layout::genesis(&request.name, members, default)
+        .map_err(|e| errors::layout_rejected(&e))?;
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
     levels::initialize(node, level).await?;
-    settle(node, id, secret, History::new(layout)).await?;
+    persist_and_install(node, id, secret, History::new(layout)).await?;
     let cluster = node.cluster()?;
     node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));
     drop(changing);
     // Each link will find that its peer is blank and invite it.
-    wait_until_met(&cluster).await
+    wait_for_links(&cluster).await
 }
 
-async fn wait_until_met(cluster: &Cluster) -> Result<(), Failure> {
-    let until = clock::now() + MEET_TIMEOUT;
+async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
+    let until = clock::now() + CONNECT_ALL_TIMEOUT;
     loop {
         let Some(absent) = cluster.peers.values().find(|peer| !peer.is_usable()) else {
             return Ok(());
@@ -76,21 +82,21 @@ async fn wait_until_met(cluster: &Cluster) -> Result<(), Failure> {
 }
 
 /// The total and used bytes of a node's disk. A total of zero means that they are unknown.
-pub type Disk = (u64, u64);
+pub type DiskUsage = (u64, u64);
 
 /// A blank node that is to become a member.
 pub struct Candidate {
     /// The node's entry in the layout.
     pub member: Member,
     /// The node's disk size and usage.
-    pub disk: Disk,
+    pub disk: DiskUsage,
     /// The highest protocol level that the node supports.
     pub level: feature::Level,
 }
 
 /// Identifies the nodes at these addresses, which must be blank.
 pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Candidate>, Failure> {
-    let asking = members.iter().map(|member| async move {
+    let requests = members.iter().map(|member| async move {
         let identity = identify(node, &member.address).await;
         let who = format!("{} at {}", member.name, member.address);
         let identity: IdentifyReply =
@@ -98,8 +104,8 @@ pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Cand
         if !identity.cluster_id.is_empty() {
             return Err(errors::cluster_exists(format!("{who} already belongs to a cluster")));
         }
-        let uid =
-            Uid::from_slice(&identity.uid).ok_or_else(|| errors::internal("invalid node UID: expected 16 bytes"))?;
+        let uid = Uid::from_slice(&identity.uid)
+            .ok_or_else(|| errors::internal("invalid node UID: expected 16 bytes"))?;
         let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
@@ -107,22 +113,22 @@ pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Cand
         let level = feature::Level::from_wire(identity.protocol_level);
         Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
     });
-    futures_util::future::join_all(asking).await.into_iter().collect()
+    futures_util::future::join_all(requests).await.into_iter().collect()
 }
 
 fn default_keyspace(
-    asked: Option<proto::v1::Keyspace>,
+    requested: Option<proto::v1::Keyspace>,
     members: usize,
 ) -> Result<Keyspace, Failure> {
-    let asked = asked.unwrap_or_default();
-    let n = if asked.n == 0 { members.clamp(1, 3) as u32 } else { asked.n };
+    let requested = requested.unwrap_or_default();
+    let n = if requested.n == 0 { members.clamp(1, 3) as u32 } else { requested.n };
     let majority = n / 2 + 1;
     keyspace_from_wire(proto::v1::Keyspace {
         name: "default".into(),
         n,
-        r: if asked.r == 0 { majority } else { asked.r },
-        w: if asked.w == 0 { majority } else { asked.w },
-        ..asked
+        r: if requested.r == 0 { majority } else { requested.r },
+        w: if requested.w == 0 { majority } else { requested.w },
+        ..requested
     })
 }
 
@@ -146,7 +152,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         cluster_id: cluster.id.to_bytes().to_vec().into(),
         cluster_name: cluster.layout.cluster_name().to_owned(),
         secret: cluster.secret.to_vec().into(),
-        history: Some(documents::told(&cluster.history, &BTreeSet::new())),
+        history: Some(documents::to_wire(&cluster.history, &BTreeSet::new())),
         expected_uid: peer.uid.to_bytes().to_vec().into(),
         active_level: node.features.active().0,
     };
@@ -167,29 +173,29 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
 
 /// Handles an invitation, which makes this blank node a member of the sender's cluster.
 pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
-    let malformed = |what| errors::argument("malformed cluster invitation", what);
-    let id =
-        ClusterId::from_slice(&request.cluster_id).ok_or_else(|| malformed("invalid cluster ID"))?;
+    let malformed = |what| errors::invalid_argument("malformed cluster invitation", what);
+    let id = ClusterId::from_slice(&request.cluster_id)
+        .ok_or_else(|| malformed("invalid cluster ID"))?;
     let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
     let history = request.history.ok_or_else(|| malformed("missing layout history"))?;
-    let history = match documents::heard(&history, |_| None) {
-        Ok(Heard::All(history)) => history,
-        Ok(Heard::Missing(_)) => return Err(malformed("incomplete layout history")),
-        Err(why) => return Err(errors::argument("malformed cluster invitation", why)),
+    let history = match documents::from_wire(&history, |_| None) {
+        Ok(DecodedHistory::Complete(history)) => history,
+        Ok(DecodedHistory::Missing(_)) => return Err(malformed("incomplete layout history")),
+        Err(why) => return Err(errors::invalid_argument("malformed cluster invitation", why)),
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
-        return Err(errors::stranger("the invitation is addressed to another node"));
+        return Err(errors::not_a_member("the invitation is addressed to another node"));
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
         if cluster.id == id {
-            return learn_locked(node, &cluster, &history).await;
+            return merge_history_locked(node, &cluster, &history).await;
         }
         return Err(errors::cluster_exists("this node already belongs to another cluster"));
     }
     levels::initialize(node, feature::Level::from_wire(request.active_level)).await?;
-    settle(node, id, secret, history).await?;
+    persist_and_install(node, id, secret, history).await?;
     node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
     Ok(())
 }

@@ -30,7 +30,7 @@ pub fn load(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     for uid in cluster.peers.keys() {
         // A store that fails stops the node, and a missing announcement only delays activation.
-        let stored = node.store.fact(&fact_name(*uid)).ok().flatten();
+        let stored = node.store.node_metadata(&entry_name(*uid)).ok().flatten();
         let stored = stored.and_then(|bytes| v1::Announcement::decode(&bytes[..]).ok());
         if let Some(stored) = stored {
             node.features.restore(*uid, from_wire(&stored));
@@ -43,7 +43,7 @@ pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.changes();
     loop {
         let is_pending = match node.cluster() {
-            Ok(cluster) => round(&node, &cluster).await,
+            Ok(cluster) => run_round(&node, &cluster).await,
             Err(_) => false,
         };
         tokio::time::sleep(ROUND_INTERVAL).await;
@@ -58,7 +58,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// Runs one round of exchange and activation. Returns whether another round is needed even if
 /// nothing changes.
-async fn round(node: &Arc<Node>, cluster: &Cluster) -> bool {
+async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     let features = &node.features;
     let own = Announcement {
         start: node.identity.start().count,
@@ -69,7 +69,7 @@ async fn round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     features.restore(node.uid, own);
     let (lowest, former_members) = features.refresh(cluster, node.uid);
     for uid in former_members {
-        drop(node.store.put_fact(&fact_name(uid), Vec::new()));
+        drop(node.store.put_node_metadata(&entry_name(uid), Vec::new()));
     }
 
     let differs = |peer: &&Arc<Peer>| {
@@ -111,7 +111,7 @@ async fn try_to_activate(
     let readiness = Readiness {
         lowest,
         members: cluster.peers.len() + 1,
-        up: presence::up(node, cluster).len(),
+        up: presence::up_members(node, cluster).len(),
         peers_agree: cluster.peers.values().all(agrees),
     };
     match readiness.level_to_activate(node.features.active()) {
@@ -121,7 +121,7 @@ async fn try_to_activate(
 }
 
 async fn exchange(node: &Node, peer: &Peer) {
-    let known = known(node);
+    let known = known_announcements(node);
     let bytes = known.encoded_len();
     let until = clock::now() + EXCHANGE_TIMEOUT;
     match peer.call(call::Body::Announcements(known), bytes, until).await {
@@ -137,7 +137,7 @@ async fn exchange(node: &Node, peer: &Peer) {
 /// Merges a peer's announcements and returns those that this node knows.
 pub fn on_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
     merge(node, theirs);
-    known(node)
+    known_announcements(node)
 }
 
 /// Records the announcement in a heartbeat from start number `start` of `peer`.
@@ -145,8 +145,8 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     let announcement = Announcement {
         start,
         level: Level::from_heartbeat(beat.protocol_level, beat.now_ms > 0),
-        version: truncated(&beat.version),
-        commit: truncated(&beat.commit),
+        version: truncate(&beat.version),
+        commit: truncate(&beat.commit),
     };
     record(node, peer.uid, announcement);
     if beat.announcements_digest != 0 && beat.announcements_digest != node.features.digest() {
@@ -215,7 +215,7 @@ async fn persist(
     persisted.await.map_err(|_| errors::storage_dropped())?
 }
 
-fn known(node: &Node) -> v1::Announcements {
+fn known_announcements(node: &Node) -> v1::Announcements {
     let known = node.features.announcements();
     v1::Announcements { members: known.iter().map(|(uid, it)| to_wire(uid, it)).collect() }
 }
@@ -234,11 +234,13 @@ fn merge(node: &Node, theirs: &v1::Announcements) {
 /// delay activation.
 fn record(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
-        drop(node.store.put_fact(&fact_name(member), to_wire(member, it).encode_to_vec()));
+        drop(
+            node.store.put_node_metadata(&entry_name(member), to_wire(member, it).encode_to_vec()),
+        );
     });
 }
 
-fn fact_name(member: Uid) -> String {
+fn entry_name(member: Uid) -> String {
     format!("announcement/{member}")
 }
 
@@ -256,11 +258,11 @@ fn from_wire(announcement: &v1::Announcement) -> Announcement {
     Announcement {
         start: announcement.start,
         level: Level::from_wire(announcement.protocol_level),
-        version: truncated(&announcement.version),
-        commit: truncated(&announcement.commit),
+        version: truncate(&announcement.version),
+        commit: truncate(&announcement.commit),
     }
 }
 
-fn truncated(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(BUILD_CHARS_MAX).collect()
 }

@@ -13,80 +13,84 @@ use proto::v1::{Change as WireChange, Level, Note, SetNode, change};
 use std::sync::Arc;
 use std::time::Duration;
 
-const FACT_PLACES: &str = "places";
+const ADDRESS_HISTORY_ENTRY: &str = "places";
 
 /// Maximum number of previous addresses kept. The oldest are dropped first.
-const PLACES_MAX: usize = 16;
+const ADDRESSES_MAX: usize = 16;
 
 /// Interval between comparisons of this node's address with the one in the layout.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before retrying a failed address update.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The persisted list of addresses that this node has used.
 #[derive(Clone, PartialEq, Message)]
-struct Places {
+struct AddressHistory {
     /// The addresses, oldest first.
     #[prost(string, repeated, tag = "1")]
     all: Vec<String>,
 }
 
-impl Places {
-    fn with(mut self, own: &str) -> Self {
-        self.all.retain(|place| place != own);
+impl AddressHistory {
+    fn with_address(mut self, own: &str) -> Self {
+        self.all.retain(|address| address != own);
         self.all.push(own.to_owned());
-        let over = self.all.len().saturating_sub(PLACES_MAX);
-        self.all.drain(..over);
+        let excess = self.all.len().saturating_sub(ADDRESSES_MAX);
+        self.all.drain(..excess);
         self
     }
 
     /// Returns whether the layout's `listed` address is a previous address of the node that is now
     /// at `own`.
-    fn were(&self, own: &str, listed: &str) -> bool {
-        own != listed && self.all.iter().any(|place| place == listed)
+    fn has_moved(&self, own: &str, listed: &str) -> bool {
+        own != listed && self.all.iter().any(|address| address == listed)
     }
 }
 
 /// Keeps this node's address in the layout up to date until the node stops.
 pub async fn run(node: Arc<Node>) {
-    let Ok(stored) = node.store.fact(FACT_PLACES) else { return };
-    let before = stored.and_then(|bytes| Places::decode(&bytes[..]).ok()).unwrap_or_default();
-    let places = before.clone().with(&node.address);
-    if places != before {
-        let stored = node.store.put_fact(FACT_PLACES, places.encode_to_vec()).await;
+    let Ok(stored) = node.store.node_metadata(ADDRESS_HISTORY_ENTRY) else { return };
+    let before =
+        stored.and_then(|bytes| AddressHistory::decode(&bytes[..]).ok()).unwrap_or_default();
+    let addresses = before.clone().with_address(&node.address);
+    if addresses != before {
+        let stored =
+            node.store.put_node_metadata(ADDRESS_HISTORY_ENTRY, addresses.encode_to_vec()).await;
         if !matches!(stored, Ok(Ok(()))) {
             return; // a storage failure stops the node
         }
     }
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let Some(member) = cluster.layout.member(node.uid) else { continue };
-        if !places.were(&node.address, &member.address) || !knows_what_another_does(&cluster) {
+        if !addresses.has_moved(&node.address, &member.address) || !is_in_sync_with_a_peer(&cluster)
+        {
             continue;
         }
-        if let Err(why) = tell(&node, member).await {
+        if let Err(why) = update_address(&node, member).await {
             tracing::warn!(
                 why,
                 "failed to update this node's address to {}; the layout still lists {}",
                 node.address,
                 member.address,
             );
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Returns whether this node's layouts match those of a connected peer, or it has no peers.
 /// Otherwise the address may already have been updated in a layout that this node has not seen.
-fn knows_what_another_does(cluster: &Cluster) -> bool {
+fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
     let same = |history: u64| history == cluster.digest;
     let mut peers = cluster.peers.values();
-    peers.len() == 0 || peers.any(|peer| peer.is_usable() && peer.history().is_some_and(same))
+    peers.len() == 0
+        || peers.any(|peer| peer.is_usable() && peer.history_digest().is_some_and(same))
 }
 
-async fn tell(node: &Arc<Node>, listed: &Member) -> Result<(), String> {
+async fn update_address(node: &Arc<Node>, listed: &Member) -> Result<(), String> {
     let (name, from, to) = (&listed.name, &listed.address, &node.address);
     let set = SetNode { node: name.clone(), address: Some(from.clone()), ..SetNode::default() };
     let note = Note {
@@ -97,15 +101,17 @@ async fn tell(node: &Arc<Node>, listed: &Member) -> Result<(), String> {
         ..Note::default()
     };
     let note = note.encode_to_vec();
-    let made = exchange::commit(node, |history| {
+    let committed = exchange::commit(node, |history| {
         let head = history.head();
         let now = head.member(node.uid).filter(|member| member.address == listed.address);
-        let member = now.ok_or_else(|| errors::plan_stale("the node's address was changed concurrently"))?.clone();
+        let member = now
+            .ok_or_else(|| errors::plan_stale("the node's address was changed concurrently"))?
+            .clone();
         let moved = Member { address: to.clone(), ..member };
-        let child = head.changed(&[Change::Set(moved)], note, None);
-        child.map_err(|error| errors::layout_refused(&error))
+        let child = head.with_changes(&[Change::Set(moved)], note, None);
+        child.map_err(|error| errors::layout_rejected(&error))
     });
-    made.await.map_err(|failure| format!("{}: {}", failure.what, failure.why))?;
+    committed.await.map_err(|failure| format!("{}: {}", failure.what, failure.why))?;
     node.events.add(Level::Ok, format!("{name} moved from {from} to {to}"));
     Ok(())
 }
@@ -115,14 +121,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_moved_if_the_others_look_for_it_where_it_was() {
-        let mut places = Places::default();
-        for at in 0..=PLACES_MAX {
-            places = places.with(&format!("10.0.0.{at}:7400"));
+    fn node_has_moved_if_layout_lists_a_previous_address() {
+        let mut addresses = AddressHistory::default();
+        for at in 0..=ADDRESSES_MAX {
+            addresses = addresses.with_address(&format!("10.0.0.{at}:7400"));
         }
-        assert!(places.were("10.0.0.16:7400", "10.0.0.3:7400"));
-        assert!(!places.were("10.0.0.3:7400", "10.0.0.3:7400"), "the node returned to its listed address");
-        assert!(!places.were("10.0.0.16:7400", "db1.example:7400"), "an address set by an operator is kept");
-        assert!(!places.were("10.0.0.16:7400", "10.0.0.0:7400"), "the oldest address was evicted");
+        assert!(addresses.has_moved("10.0.0.16:7400", "10.0.0.3:7400"));
+        assert!(
+            !addresses.has_moved("10.0.0.3:7400", "10.0.0.3:7400"),
+            "the node returned to its listed address"
+        );
+        assert!(
+            !addresses.has_moved("10.0.0.16:7400", "db1.example:7400"),
+            "an address set by an operator is kept"
+        );
+        assert!(
+            !addresses.has_moved("10.0.0.16:7400", "10.0.0.0:7400"),
+            "the oldest address was evicted"
+        );
     }
 }

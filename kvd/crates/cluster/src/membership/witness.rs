@@ -5,7 +5,7 @@ use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_failure;
 use kvd_core::id::{Incarnation, Uid};
-use kvd_core::membership::start::{Remembered, Start, Verdict, judge};
+use kvd_core::membership::start::{RecordedStart, Start, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use proto::v1::Level;
@@ -17,38 +17,38 @@ use std::time::Duration;
 /// twice.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
-fn fact_name(of: Uid) -> String {
-    format!("start/{of}")
+fn entry_name(member: Uid) -> String {
+    format!("start/{member}")
 }
 
 /// Loads the latest persisted start of a member.
-pub fn remembered(node: &Node, of: Uid) -> Option<Remembered> {
-    let fact = node.store.fact(&fact_name(of)).ok()??; // a storage failure stops the node
+pub fn load_start(node: &Node, member: Uid) -> Option<RecordedStart> {
+    let fact = node.store.node_metadata(&entry_name(member)).ok()??; // a storage failure stops the node
     let (count, rest) = fact.split_at_checked(8)?;
     let (incarnation, position) = rest.split_at_checked(16)?;
     let count = u64::from_be_bytes(count.try_into().ok()?);
     // Older versions did not store the WAL position.
     let position = position.try_into().map_or(0, u64::from_be_bytes);
-    Some(Remembered { count, incarnation: Incarnation::from_slice(incarnation)?, position })
+    Some(RecordedStart { count, incarnation: Incarnation::from_slice(incarnation)?, position })
 }
 
-async fn remember(node: &Node, of: Uid, it: Remembered) -> Result<(), Failure> {
+async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<(), Failure> {
     let mut fact = it.count.to_be_bytes().to_vec();
     fact.extend(it.incarnation.to_bytes());
     fact.extend(it.position.to_be_bytes());
-    let stored = node.store.put_fact(&fact_name(of), fact).await;
+    let stored = node.store.put_node_metadata(&entry_name(member), fact).await;
     let stored = stored.map_err(|_| errors::storage_dropped())?;
     stored.map_err(|error| store_failure(&error))
 }
 
 /// Persists the last WAL position that `peer` reported. This is called when its link fails rather
 /// than on every heartbeat, which would cost a sync each time.
-pub async fn remember_position(node: &Node, peer: &Peer) {
+pub async fn persist_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
-    if let Some(it) = peer.seen()
+    if let Some(it) = peer.latest_start()
         && it.position > before.position
-        && remember(node, peer.uid, it).await.is_ok()
+        && persist_start(node, peer.uid, it).await.is_ok()
     {
         *newest = Some(it);
     }
@@ -57,38 +57,38 @@ pub async fn remember_position(node: &Node, peer: &Peer) {
 /// Checks the start that `peer` reports in the first message on its link. A newer start is
 /// persisted before responding, because this node could not witness a start that it lost in a
 /// crash.
-pub async fn hear(
+pub async fn check_peer_start(
     node: &Arc<Node>,
     cluster: &Cluster,
     peer: &Peer,
-    told: Start,
-) -> Result<Verdict, Failure> {
+    reported: Start,
+) -> Result<StartCheck, Failure> {
     let mut newest = peer.start.lock().await;
-    let verdict = judge(peer.seen(), told);
+    let verdict = check_start(peer.latest_start(), reported);
     match verdict {
-        Verdict::Known => {}
-        Verdict::Newer => {
-            let Start { count, incarnation, recovered: position, .. } = told;
-            let it = Remembered { count, incarnation, position };
-            remember(node, peer.uid, it).await?;
+        StartCheck::Known => {}
+        StartCheck::Newer => {
+            let Start { count, incarnation, recovered: position, .. } = reported;
+            let it = RecordedStart { count, incarnation, position };
+            persist_start(node, peer.uid, it).await?;
             *newest = Some(it);
-            peer.has_started(it);
+            peer.record_start(it);
         }
-        Verdict::Forgotten(count) => {
+        StartCheck::RolledBack(count) => {
             let name = cluster.name_of(peer.uid);
             let what = format!(
                 "{name} is running on an older copy of its data directory: it reports start {}, \
                  but start {count} was already seen",
-                told.count
+                reported.count
             );
             node.events.add(Level::Degraded, what);
         }
-        Verdict::ForgottenData => {
+        StartCheck::LostWrites => {
             let name = cluster.name_of(peer.uid);
             let what = format!(
                 "{name} has lost writes that were on its disk: start {} recovered less of the \
                  WAL than the node had previously reported",
-                told.count
+                reported.count
             );
             node.events.add(Level::Degraded, what);
         }
@@ -98,13 +98,13 @@ pub async fn hear(
 
 /// Returns whether `reported` is the known start of `peer`. A bulk link never reports a new start,
 /// because it is opened only after the request link is established.
-pub fn knows(peer: &Peer, told: Start) -> bool {
-    judge(peer.seen(), told) == Verdict::Known
+pub fn is_known_start(peer: &Peer, reported: Start) -> bool {
+    check_start(peer.latest_start(), reported) == StartCheck::Known
 }
 
 /// Handles a peer's confirmation that it has seen no later start of this node. Once all peers have
 /// confirmed, the node resumes its previous incarnation, provided that it shut down cleanly.
-pub fn confirmed(node: &Node) {
+pub fn on_peer_confirmed(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     let in_time = node.started.elapsed() < RESUME_WITHIN;
     let all = cluster.peers.values().all(|peer| peer.has_confirmed());
@@ -113,34 +113,34 @@ pub fn confirmed(node: &Node) {
         return;
     }
     if let Some(incarnation) = node.identity.directory().resume() {
-        node.store.live_as(incarnation);
+        node.store.set_incarnation(incarnation);
         tracing::info!(%incarnation, "all members confirmed the last start; resuming the previous incarnation");
     }
 }
 
 /// Handles a peer's report that it has seen start number `later` of this node, which means that the
 /// data directory was restored from an older copy.
-pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
-    let told = node.identity.start().count;
-    if told > later {
+pub async fn on_lost_starts(node: &Arc<Node>, peer_name: &str, later: u64) {
+    let reported = node.identity.start().count;
+    if reported > later {
         return; // a stale report from a link opened before the start count was raised
     }
     let this = Arc::clone(node);
     let begun = blocking::spawn(move || {
         let mut directory = this.identity.directory();
-        let begun = directory.forgot(later);
+        let begun = directory.handle_later_start(later);
         begun.map(|incarnation| {
-            this.identity.has_changed(&directory);
-            this.store.live_as(incarnation);
-            this.vote.withdraw();
+            this.identity.refresh_start(&directory);
+            this.store.set_incarnation(incarnation);
+            this.read_eligibility.revoke();
         })
     });
     match begun.await {
         Ok(Ok(())) => node.events.add(
             Level::Critical,
             format!(
-                "this data directory is an older copy: {who} has seen start {later} of this \
-                 node, but this is start {told}; starting a new incarnation, and excluding this \
+                "this data directory is an older copy: {peer_name} has seen start {later} of this \
+                 node, but this is start {reported}; starting a new incarnation, and excluding this \
                  node from read quorums until it is in sync"
             ),
         ),
@@ -152,14 +152,14 @@ pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
 /// Handles a peer's report that this node once had more of the WAL than it recovered. Either the
 /// data directory was restored from a copy taken while the node was running, or the end of the WAL
 /// was lost.
-pub async fn forgot_data(node: &Arc<Node>, who: &str) {
+pub async fn on_lost_data(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {
         let mut directory = this.identity.directory();
-        let noted = directory.forgot_data();
+        let noted = directory.handle_later_log_position();
         if matches!(noted, Ok(true)) {
-            this.identity.has_changed(&directory);
-            this.vote.withdraw();
+            this.identity.refresh_start(&directory);
+            this.read_eligibility.revoke();
         }
         noted
     });
@@ -167,7 +167,7 @@ pub async fn forgot_data(node: &Arc<Node>, who: &str) {
         Ok(Ok(true)) => node.events.add(
             Level::Critical,
             format!(
-                "this node lost writes that were on its disk: {who} has seen a later WAL \
+                "this node lost writes that were on its disk: {peer_name} has seen a later WAL \
                  position than was recovered. The data directory may be a copy taken while the \
                  node was running. This node is excluded from read quorums until it is in sync"
             ),

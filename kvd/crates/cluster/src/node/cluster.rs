@@ -7,7 +7,7 @@ use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::history::{Coverage, History};
 use kvd_core::placement::layout::{Keyspace, Layout};
-use kvd_core::version::context::Sealer;
+use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +18,7 @@ pub struct Cluster {
     /// The cluster ID.
     pub id: ClusterId,
     /// Authenticates causal contexts with the cluster ID and secret.
-    pub sealer: Sealer,
+    pub sealer: ContextSealer,
     /// The cluster secret, which is sent to nodes that join.
     pub secret: [u8; 16],
     /// The newest layout.
@@ -33,7 +33,7 @@ pub struct Cluster {
 
 /// The layouts that a write's coordinator knew about when it chose the replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Known {
+pub struct KnownLayouts {
     /// The ID of the newest layout.
     pub newest: LayoutId,
     /// The layouts that introduced the replica sets that the write is sent to. Empty unless a
@@ -70,8 +70,8 @@ impl Cluster {
 
     /// Determines whether a coordinator with the layouts in `known` knows every replica of `key`
     /// that this node knows.
-    pub fn covers(&self, key: &Key, known: &Known) -> Coverage {
-        self.history.covers((known.newest, &known.sets), key.keyspace(), key.token())
+    pub fn covers(&self, key: &Key, known: &KnownLayouts) -> Coverage {
+        self.history.check_write((known.newest, &known.sets), key.keyspace(), key.token())
     }
 }
 
@@ -82,7 +82,7 @@ pub struct Layouts {
     /// A lock that serializes changes to the cluster and its layouts.
     pub changing: tokio::sync::Mutex<()>,
     /// Notified when the history has changes that have not been pushed to the peers.
-    pub untold: Notify,
+    pub push_needed: Notify,
     /// The peers that report that this node was removed.
     removed_by: Mutex<BTreeSet<Uid>>,
 }
@@ -93,7 +93,7 @@ impl Default for Layouts {
             cluster: ArcSwapOption::empty(),
             changes: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
-            untold: Notify::new(),
+            push_needed: Notify::new(),
             removed_by: Mutex::default(),
         }
     }
@@ -118,7 +118,7 @@ impl Layouts {
     }
 
     /// Records whether `peer` currently reports this node as removed.
-    pub fn was_removed_by(&self, peer: Uid, removed: bool) {
+    pub fn set_removed_by(&self, peer: Uid, removed: bool) {
         let mut removed_by = self.removed_by.lock().unwrap_or_else(PoisonError::into_inner);
         match removed {
             true => {

@@ -14,18 +14,18 @@ const EVENTS_MAX: usize = 1024;
 
 /// A bounded log of the recent events that this node observed.
 #[derive(Debug, Default)]
-pub struct Events {
-    kept: Mutex<VecDeque<Event>>,
+pub struct EventLog {
+    entries: Mutex<VecDeque<Event>>,
 }
 
-impl Events {
+impl EventLog {
     /// Appends an event and writes it to the server log.
     pub fn add(&self, level: Level, text: String) {
         match level {
             Level::Critical | Level::Degraded => tracing::warn!(target: LOG_TARGET, "{text}"),
             Level::Ok | Level::Unspecified => tracing::info!(target: LOG_TARGET, "{text}"),
         }
-        let mut kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut kept = self.entries.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let seq = kept.back().map_or(1, |last| last.seq + 1);
         if kept.len() == EVENTS_MAX {
             kept.pop_front();
@@ -35,7 +35,7 @@ impl Events {
 
     /// Returns the events after sequence number `seq`, oldest first.
     pub fn since(&self, seq: u64) -> Vec<Event> {
-        let kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let kept = self.entries.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         kept.iter().filter(|event| event.seq > seq).cloned().collect()
     }
 }
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn events_are_numbered_and_bounded() {
-        let events = Events::default();
+        let events = EventLog::default();
         (0..EVENTS_MAX + 5).for_each(|i| events.add(Level::Ok, i.to_string()));
         let all = events.since(0);
         assert_eq!((all.len(), all[0].seq), (EVENTS_MAX, 6));

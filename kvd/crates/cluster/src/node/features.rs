@@ -68,11 +68,11 @@ impl Features {
         if self.active() < Feature::ObjectMetadata.level() {
             return;
         }
-        let stored = store.fact(FACT_TYPED_COUNTERS).ok().flatten();
+        let stored = store.node_metadata(FACT_TYPED_COUNTERS).ok().flatten();
         let since_ms = stored.and_then(|bytes| bytes.try_into().ok()).unwrap_or_else(|| {
             let now = clock::now_ms().to_be_bytes();
             // If this write is lost, the next start records a later time, which is safe.
-            drop(store.put_fact(FACT_TYPED_COUNTERS, now.to_vec()));
+            drop(store.put_node_metadata(FACT_TYPED_COUNTERS, now.to_vec()));
             now
         });
         self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
@@ -115,7 +115,7 @@ impl Features {
 
     /// Returns the announcement from a peer's latest known start.
     pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
-        let last_start = cluster.peers.get(&peer)?.seen().map_or(0, |start| start.count);
+        let last_start = cluster.peers.get(&peer)?.latest_start().map_or(0, |start| start.count);
         self.lock().current(peer, last_start).cloned()
     }
 
@@ -132,7 +132,7 @@ impl Features {
     }
 
     /// Returns the error for a feature that is not usable yet. It names the members to upgrade.
-    pub fn refusal(&self, cluster: &Cluster, me: Uid, feature: Feature) -> Failure {
+    pub fn unavailable_error(&self, cluster: &Cluster, me: Uid, feature: Feature) -> Failure {
         let needed = feature.level();
         let levels = self.peer_levels(cluster).chain([(me, self.supported)]);
         let behind: Vec<Uid> = levels.filter(|(_, it)| *it < needed).map(|(uid, _)| uid).collect();

@@ -2,18 +2,18 @@
 
 use arc_swap::ArcSwap;
 use kvd_core::membership::start::Start;
-use kvd_storage::identity::Directory;
+use kvd_storage::identity::DataDirectory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A node's data directory and its current start, which is included in every peer message.
 pub struct Identity {
-    directory: Mutex<Directory>,
+    directory: Mutex<DataDirectory>,
     start: ArcSwap<Start>,
 }
 
 impl Identity {
     /// Creates the identity for an open data directory.
-    pub fn of(directory: Directory) -> Self {
+    pub fn new(directory: DataDirectory) -> Self {
         Self { start: ArcSwap::from_pointee(directory.start()), directory: Mutex::new(directory) }
     }
 
@@ -23,12 +23,12 @@ impl Identity {
     }
 
     /// Locks and returns the data directory. The lock is held while its identity file is written.
-    pub fn directory(&self) -> MutexGuard<'_, Directory> {
+    pub fn directory(&self) -> MutexGuard<'_, DataDirectory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Refreshes the cached start after `directory` has changed.
-    pub fn has_changed(&self, directory: &Directory) {
+    pub fn refresh_start(&self, directory: &DataDirectory) {
         self.start.store(Arc::new(directory.start()));
     }
 }

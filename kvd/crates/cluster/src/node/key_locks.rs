@@ -1,7 +1,7 @@
 //! Per-key locks for linearizable keyspaces. A node runs one proposal per key at a time, so that
 //! its own requests do not preempt each other.
 
-use super::Known;
+use super::KnownLayouts;
 use kvd_core::key::Key;
 use kvd_core::paxos::{Ballot, Register};
 use proto::token::Token;
@@ -10,12 +10,12 @@ use tokio::sync::{Mutex, MutexGuard};
 
 /// The number of lock stripes that all keys share. The proposer limits the size of the state cached
 /// in each stripe.
-const TURNS: usize = 16_384;
+const LOCK_STRIPES: usize = 16_384;
 
 /// The last decision made under a lock, with the promises already obtained for the next ballot.
 /// Unless another proposer intervenes, the next proposal can skip the prepare phase.
 #[derive(Clone, Debug)]
-pub struct Last {
+pub struct LastDecision {
     /// The key that the decision applies to.
     pub key: Key,
     /// The decided state of the key.
@@ -25,25 +25,25 @@ pub struct Last {
     /// The replicas that promised, each with its start count at the time.
     pub promises: BTreeMap<kvd_core::id::Uid, u64>,
     /// The layouts that the proposer knew about.
-    pub known: Known,
+    pub known: KnownLayouts,
 }
 
 /// Striped locks that cover all keys.
 #[derive(Debug)]
-pub struct Turns(Vec<Mutex<Option<Box<Last>>>>);
+pub struct KeyLocks(Vec<Mutex<Option<Box<LastDecision>>>>);
 
 /// A held key lock, with the last decision cached in its stripe.
-pub type Turn<'a> = MutexGuard<'a, Option<Box<Last>>>;
+pub type KeyGuard<'a> = MutexGuard<'a, Option<Box<LastDecision>>>;
 
-impl Default for Turns {
+impl Default for KeyLocks {
     fn default() -> Self {
-        Self((0..TURNS).map(|_| Mutex::default()).collect())
+        Self((0..LOCK_STRIPES).map(|_| Mutex::default()).collect())
     }
 }
 
-impl Turns {
+impl KeyLocks {
     /// Acquires the lock for a key's token. Waiters are served in FIFO order.
-    pub async fn of(&self, token: Token) -> Turn<'_> {
-        self.0[token.0 as usize % TURNS].lock().await
+    pub async fn lock(&self, token: Token) -> KeyGuard<'_> {
+        self.0[token.0 as usize % LOCK_STRIPES].lock().await
     }
 }

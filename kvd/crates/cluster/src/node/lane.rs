@@ -28,7 +28,7 @@ pub enum Lane {
 
 /// The capacity limits of a lane.
 #[derive(Clone, Copy, Debug)]
-struct Bounds {
+struct LaneLimits {
     /// Maximum number of calls waiting to be sent.
     calls: usize,
     /// Maximum KiB of objects in calls that are queued or awaiting a response.
@@ -41,14 +41,14 @@ struct Bounds {
 }
 
 impl Lane {
-    const fn bounds(self) -> Bounds {
+    const fn limits(self) -> LaneLimits {
         match self {
             Self::Requests => {
-                Bounds { calls: 4096, kib: 128 * 1024, pending: 16 * 1024, waits: false }
+                LaneLimits { calls: 4096, kib: 128 * 1024, pending: 16 * 1024, waits: false }
             }
             // No client waits for this lane and a few large objects can fill it, so calls wait
             // instead of failing.
-            Self::Bulk => Bounds { calls: 256, kib: 16 * 1024, pending: 1024, waits: true },
+            Self::Bulk => LaneLimits { calls: 256, kib: 16 * 1024, pending: 1024, waits: true },
         }
     }
 }
@@ -67,7 +67,7 @@ pub enum CallError {
 impl CallError {
     /// Returns whether the replica's copy is corrupt, so that it does not count toward quorums and
     /// needs repair.
-    pub fn is_damaged_copy(&self) -> bool {
+    pub fn is_corrupt_copy(&self) -> bool {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
 
@@ -96,30 +96,30 @@ type Reply = oneshot::Sender<Result<answer::Body, CallError>>;
 
 /// A call that is waiting to be sent.
 #[derive(Debug)]
-pub struct Outgoing {
+pub struct OutgoingCall {
     /// The approximate size of the call in bytes.
     pub bytes: usize,
     body: call::Body,
     trace: Option<Box<v1::Trace>>,
     deadline: Instant,
     reply: Reply,
-    room: OwnedSemaphorePermit,
+    memory: OwnedSemaphorePermit,
 }
 
 /// The sending end of a lane, where callers enqueue calls.
 #[derive(Debug)]
-pub struct Queue {
-    bounds: Bounds,
-    calls: mpsc::Sender<Outgoing>,
-    room: Arc<Semaphore>,
+pub struct CallQueue {
+    limits: LaneLimits,
+    calls: mpsc::Sender<OutgoingCall>,
+    memory: Arc<Semaphore>,
     wakeup: Arc<Wakeup>,
 }
 
 /// The receiving end of a lane, from which a link takes calls.
 #[derive(Debug)]
-pub struct Waiting {
-    calls: mpsc::Receiver<Outgoing>,
-    taken: VecDeque<Outgoing>,
+pub struct CallReceiver {
+    calls: mpsc::Receiver<OutgoingCall>,
+    batch: VecDeque<OutgoingCall>,
     wakeup: Arc<Wakeup>,
 }
 
@@ -136,7 +136,7 @@ impl Wakeup {
     /// because the link's thread has a higher priority and would otherwise preempt it to send one
     /// message per call.
     fn after_call(self: &Arc<Self>) {
-        if !threads::is_for_clients() {
+        if !threads::is_client_thread() {
             return self.link.notify_one();
         }
         if !self.is_due.swap(true, Ordering::AcqRel) {
@@ -151,16 +151,17 @@ impl Wakeup {
 }
 
 /// The channel on which the response to a call arrives.
-type Answered = oneshot::Receiver<Result<answer::Body, CallError>>;
+type ResponseReceiver = oneshot::Receiver<Result<answer::Body, CallError>>;
 
-impl Queue {
+impl CallQueue {
     /// Creates both ends of a lane.
-    pub fn new(lane: Lane) -> (Self, Waiting) {
-        let bounds = lane.bounds();
-        let (calls, waiting) = mpsc::channel(bounds.calls);
-        let room = Arc::new(Semaphore::new(bounds.kib));
-        let waiting = Waiting { calls: waiting, taken: VecDeque::new(), wakeup: Arc::default() };
-        (Self { bounds, calls, room, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
+    pub fn new(lane: Lane) -> (Self, CallReceiver) {
+        let limits = lane.limits();
+        let (calls, waiting) = mpsc::channel(limits.calls);
+        let memory = Arc::new(Semaphore::new(limits.kib));
+        let waiting =
+            CallReceiver { calls: waiting, batch: VecDeque::new(), wakeup: Arc::default() };
+        (Self { limits, calls, memory, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
     }
 
     /// Sends a call of approximately `bytes` bytes, and waits for the response until `deadline`.
@@ -171,10 +172,10 @@ impl Queue {
         deadline: Instant,
     ) -> Result<answer::Body, CallError> {
         let started = clock::now();
-        let answer = match self.bounds.waits {
-            false => self.put_in(body, bytes, deadline),
+        let answer = match self.limits.waits {
+            false => self.try_enqueue(body, bytes, deadline),
             // Boxed so that this large future does not increase the size of every request's future.
-            true => Box::pin(self.wait_and_put_in(body, bytes, deadline)).await,
+            true => Box::pin(self.enqueue(body, bytes, deadline)).await,
         };
         let Some(answer) = answer else {
             return Err(CallError::NotSent("has too many calls queued".into()));
@@ -191,68 +192,73 @@ impl Queue {
     }
 
     /// Enqueues a call if there is capacity now, and returns the channel for its response.
-    fn put_in(&self, body: call::Body, bytes: usize, deadline: Instant) -> Option<Answered> {
+    fn try_enqueue(
+        &self,
+        body: call::Body,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
-        let room = Arc::clone(&self.room).try_acquire_many_owned(self.kib(bytes)).ok()?;
-        let call = Outgoing { bytes, body, trace: Trace::for_peer(), deadline, reply, room };
+        let memory = Arc::clone(&self.memory).try_acquire_many_owned(self.kib(bytes)).ok()?;
+        let call = OutgoingCall { bytes, body, trace: Trace::for_peer(), deadline, reply, memory };
         self.calls.try_send(call).is_ok().then_some(answer)
     }
 
     /// Waits for capacity until `deadline`, then enqueues a call and returns the channel for its
     /// response.
-    async fn wait_and_put_in(
+    async fn enqueue(
         &self,
         body: call::Body,
         bytes: usize,
         deadline: Instant,
-    ) -> Option<Answered> {
+    ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
-        let put_in = async {
-            let room = Arc::clone(&self.room).acquire_many_owned(self.kib(bytes)).await.ok()?;
+        let enqueue = async {
+            let memory = Arc::clone(&self.memory).acquire_many_owned(self.kib(bytes)).await.ok()?;
             let trace = Trace::for_peer();
-            self.calls.send(Outgoing { bytes, body, trace, deadline, reply, room }).await.ok()
+            self.calls.send(OutgoingCall { bytes, body, trace, deadline, reply, memory }).await.ok()
         };
-        timeout_at(deadline.into(), put_in).await.ok()??;
+        timeout_at(deadline.into(), enqueue).await.ok()??;
         Some(answer)
     }
 
     fn kib(&self, bytes: usize) -> u32 {
-        (bytes / 1024 + 1).min(self.bounds.kib) as u32
+        (bytes / 1024 + 1).min(self.limits.kib) as u32
     }
 }
 
-impl Waiting {
+impl CallReceiver {
     /// Waits until at least one call is ready to send.
-    pub async fn some(&mut self) {
-        while self.taken.is_empty() {
+    pub async fn wait_for_calls(&mut self) {
+        while self.batch.is_empty() {
             let Ok(first) = self.calls.try_recv() else {
                 self.wakeup.link.notified().await;
                 continue;
             };
-            self.taken.push_back(first);
+            self.batch.push_back(first);
             // Yield so that calls that are about to be queued join this batch, because a message
             // costs more than a call.
             tokio::task::yield_now().await;
-            while self.taken.len() < BATCH_CALLS_MAX
+            while self.batch.len() < BATCH_CALLS_MAX
                 && let Ok(call) = self.calls.try_recv()
             {
-                self.taken.push_back(call);
+                self.batch.push_back(call);
             }
         }
     }
 
     /// Returns the next call of the current batch, which has at most [`BATCH_CALLS_MAX`] calls.
     /// Calls that a failed link did not take remain for the next link.
-    pub fn take(&mut self) -> Option<Outgoing> {
-        self.taken.pop_front()
+    pub fn take(&mut self) -> Option<OutgoingCall> {
+        self.batch.pop_front()
     }
 
     /// Fails all queued calls with [`CallError::NotSent`].
-    pub fn refuse(&mut self, why: &str) {
-        let refuse = |call: Outgoing| {
+    pub fn fail_all(&mut self, why: &str) {
+        let refuse = |call: OutgoingCall| {
             let _ = call.reply.send(Err(CallError::NotSent(why.to_owned()))); // the caller may have been cancelled
         };
-        self.taken.drain(..).for_each(refuse);
+        self.batch.drain(..).for_each(refuse);
         while let Ok(call) = self.calls.try_recv() {
             refuse(call);
         }
@@ -261,68 +267,71 @@ impl Waiting {
 
 /// The calls that were sent on one connection and are awaiting a response.
 #[derive(Debug)]
-pub struct Sent {
+pub struct PendingCalls {
     max: usize,
     next_id: AtomicU64,
-    pending: Mutex<HashMap<u64, Pending>>,
+    pending: Mutex<HashMap<u64, PendingCall>>,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingCall {
     since: Instant,
     deadline: Instant,
     reply: Reply,
-    _room: OwnedSemaphorePermit,
+    _memory: OwnedSemaphorePermit,
 }
 
 /// A summary of the calls that have not received a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Unanswered {
+pub struct PendingSummary {
     /// The send time of the oldest call that a caller is still waiting for.
     pub oldest: Option<Instant>,
     /// The send time of the most recent call that timed out.
     pub expired: Option<Instant>,
 }
 
-impl Sent {
+impl PendingCalls {
     /// Creates an empty set. Call IDs start at `first_id`.
     pub fn new(lane: Lane, first_id: u64) -> Self {
         let next_id = AtomicU64::new(first_id);
-        Self { max: lane.bounds().pending, next_id, pending: Mutex::default() }
+        Self { max: lane.limits().pending, next_id, pending: Mutex::default() }
     }
 
     /// Records a call as sent and returns its wire form. Returns `None` if the call was cancelled,
     /// has expired, or exceeds the limit on pending calls.
-    pub fn register(&self, outgoing: Outgoing) -> Option<Call> {
-        let Outgoing { body, trace, deadline, reply, room, .. } = outgoing;
+    pub fn register(&self, outgoing: OutgoingCall) -> Option<Call> {
+        let OutgoingCall { body, trace, deadline, reply, memory: room, .. } = outgoing;
         let left = deadline.saturating_duration_since(clock::now());
         if reply.is_closed() || left.is_zero() {
             return None;
         }
         let mut pending = lock(&self.pending);
         if pending.len() >= self.max {
-            let _ = reply.send(Err(CallError::NotSent("has too many calls awaiting a response".into())));
+            let _ = reply
+                .send(Err(CallError::NotSent("has too many calls awaiting a response".into())));
             return None;
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        pending.insert(id, Pending { since: clock::now(), deadline, reply, _room: room });
+        pending.insert(id, PendingCall { since: clock::now(), deadline, reply, _memory: room });
         let deadline_ms = left.as_millis().clamp(1, u32::MAX.into()) as u32;
         Some(Call { id, deadline_ms, trace, body: Some(body) })
     }
 
     /// Delivers a response to the waiting caller.
-    pub fn settle(&self, answer: Answer) {
+    pub fn complete(&self, answer: Answer) {
         let Some(call) = lock(&self.pending).remove(&answer.id) else { return };
         let outcome = match answer.body {
             Some(answer::Body::Refused(detail)) => Err(CallError::Refused(detail)),
             Some(body) => Ok(body),
-            None => Err(CallError::Lost("sent a response type that this node does not recognize".into())),
+            None => Err(CallError::Lost(
+                "sent a response type that this node does not recognize".into(),
+            )),
         };
         let _ = call.reply.send(outcome); // the caller may have been cancelled
     }
 
     /// Removes the calls whose callers have stopped waiting, and returns a summary.
-    pub fn look(&self) -> Unanswered {
+    pub fn prune(&self) -> PendingSummary {
         let (now, mut expired) = (clock::now(), None);
         let mut pending = lock(&self.pending);
         pending.retain(|_, call| {
@@ -331,11 +340,11 @@ impl Sent {
             }
             !call.reply.is_closed()
         });
-        Unanswered { oldest: pending.values().map(|call| call.since).min(), expired }
+        PendingSummary { oldest: pending.values().map(|call| call.since).min(), expired }
     }
 
     /// Fails all pending calls with [`CallError::Lost`] after the connection has failed.
-    pub fn lose(&self, why: &str) {
+    pub fn fail_all(&self, why: &str) {
         for (_, call) in lock(&self.pending).drain() {
             let _ = call.reply.send(Err(CallError::Lost(why.to_owned()))); // the caller may have been cancelled
         }
@@ -361,30 +370,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn at_its_bound_one_lane_fails_at_once_and_the_other_waits_its_turn() {
+    async fn full_request_lane_fails_immediately_and_full_bulk_lane_waits() {
         let too_much = 200 << 20;
-        let (requests, _waiting) = Queue::new(Lane::Requests);
+        let (requests, _waiting) = CallQueue::new(Lane::Requests);
         let first = requests.call(body(), too_much, in_ms(60_000));
         tokio::pin!(first);
-        assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err(), "the first call is still queued");
+        assert!(
+            timeout_at(in_ms(50).into(), &mut first).await.is_err(),
+            "the first call is still queued"
+        );
         let second = requests.call(body(), 0, in_ms(60_000));
         let second = timeout_at(in_ms(10_000).into(), second).await.unwrap();
         assert!(matches!(second, Err(CallError::NotSent(_))));
 
-        let (bulk, mut waiting) = Queue::new(Lane::Bulk);
+        let (bulk, mut waiting) = CallQueue::new(Lane::Bulk);
         let first = bulk.call(body(), too_much, in_ms(60_000));
         tokio::pin!(first);
         assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err());
         let late = bulk.call(body(), 0, in_ms(50)).await;
-        assert!(matches!(late, Err(CallError::NotSent(_))), "the call fails only after its deadline");
+        assert!(
+            matches!(late, Err(CallError::NotSent(_))),
+            "the call fails only after its deadline"
+        );
         let second = bulk.call(body(), 0, in_ms(60_000));
         let carry = async {
-            let sent = Sent::new(Lane::Bulk, 1);
+            let sent = PendingCalls::new(Lane::Bulk, 1);
             for _ in 0..2 {
-                waiting.some().await;
+                waiting.wait_for_calls().await;
                 while let Some(call) = waiting.take() {
                     let Call { id, .. } = sent.register(call).unwrap();
-                    sent.settle(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
+                    sent.complete(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
                 }
             }
         };
@@ -393,36 +408,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_call_from_a_thread_of_clients_is_left_waiting() {
+    async fn calls_from_client_threads_always_wake_the_link() {
         let clients = threads::ClientThreads::start().unwrap();
-        let (queue, mut waiting) = Queue::new(Lane::Requests);
+        let (queue, mut waiting) = CallQueue::new(Lane::Requests);
         let queue = Arc::new(queue);
-        let ask = |queue: Arc<Queue>| async move {
+        let ask = |queue: Arc<CallQueue>| async move {
             for _ in 0..200 {
                 queue.call(body(), 0, in_ms(30_000)).await.unwrap();
             }
         };
         let callers = (0..8).map(|_| clients.handle().spawn(ask(Arc::clone(&queue))));
         tokio::spawn(async move {
-            let sent = Sent::new(Lane::Requests, 1);
+            let sent = PendingCalls::new(Lane::Requests, 1);
             loop {
-                waiting.some().await;
+                waiting.wait_for_calls().await;
                 let Call { id, .. } = sent.register(waiting.take().unwrap()).unwrap();
-                sent.settle(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
+                sent.complete(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
             }
         });
         futures_util::future::try_join_all(callers).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_call_without_an_answer_by_its_deadline_is_told_of_once() {
-        let (queue, mut waiting) = Queue::new(Lane::Bulk);
-        let sent = Sent::new(Lane::Bulk, 1);
+    async fn timed_out_call_is_reported_once() {
+        let (queue, mut waiting) = CallQueue::new(Lane::Bulk);
+        let sent = PendingCalls::new(Lane::Bulk, 1);
         let before = clock::now();
         let carry = async {
-            waiting.some().await;
+            waiting.wait_for_calls().await;
             waiting.take().into_iter().for_each(|call| drop(sent.register(call)));
-            assert!(sent.look().oldest.is_some());
+            assert!(sent.prune().oldest.is_some());
             std::future::pending::<()>().await
         };
         tokio::select! {
@@ -431,8 +446,8 @@ mod tests {
             }
             () = carry => {}
         }
-        let looked = sent.look();
-        assert!(looked.oldest.is_none() && looked.expired.is_some_and(|since| since >= before));
-        assert_eq!(sent.look(), Unanswered::default());
+        let summary = sent.prune();
+        assert!(summary.oldest.is_none() && summary.expired.is_some_and(|since| since >= before));
+        assert_eq!(sent.prune(), PendingSummary::default());
     }
 }

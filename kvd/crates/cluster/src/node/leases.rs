@@ -19,7 +19,7 @@ pub struct Deadline {
     /// See [`Lease::origin`].
     pub origin: Dot,
     /// The time at which the lease expires.
-    pub ends: Instant,
+    pub expires_at: Instant,
     /// The ballot of the newest state that had this lease.
     ballot: Ballot,
 }
@@ -30,8 +30,8 @@ pub struct Leases(Mutex<BTreeMap<Key, Deadline>>);
 
 impl Leases {
     /// Records a state of a key that this node received at `seen`.
-    pub fn note(&self, key: &Key, there: &Register, seen: Instant) {
-        let (lease, ballot) = (there.lease(), there.taken());
+    pub fn record(&self, key: &Key, register: &Register, seen: Instant) {
+        let (lease, ballot) = (register.lease(), register.accepted_ballot());
         let mut leases = self.lock();
         let has_room = leases.len() < LEASES_MAX;
         match (leases.get_mut(key), lease) {
@@ -41,35 +41,35 @@ impl Leases {
             (_, None) => drop(leases.remove(key)),
             (None, _) if !has_room => {}
             (_, Some(Lease { origin, ttl_ms })) => {
-                let ends = seen + Duration::from_millis(ttl_ms);
-                leases.insert(key.clone(), Deadline { origin, ends, ballot });
+                let expires_at = seen + Duration::from_millis(ttl_ms);
+                leases.insert(key.clone(), Deadline { origin, expires_at, ballot });
             }
         }
     }
 
     /// Records a copy from another replica, so that a replica outside the write's majority can take
     /// over the lease without restarting it.
-    pub fn note_copy(&self, key: &Key, copy: &Object) {
+    pub fn record_copy(&self, key: &Key, copy: &Object) {
         if key.keyspace().is_linearizable() {
-            self.note(key, &Register::of(copy.clone()), clock::now());
+            self.record(key, &Register::from_object(copy.clone()), clock::now());
         }
     }
 
     /// Returns all leases that have expired.
-    pub fn over(&self) -> Vec<(Key, Deadline)> {
+    pub fn expired(&self) -> Vec<(Key, Deadline)> {
         let now = clock::now();
         let leases = self.lock();
-        let over = leases.iter().filter(|(_, deadline)| deadline.ends <= now);
-        over.map(|(key, deadline)| (key.clone(), *deadline)).collect()
+        let expired = leases.iter().filter(|(_, deadline)| deadline.expires_at <= now);
+        expired.map(|(key, deadline)| (key.clone(), *deadline)).collect()
     }
 
     /// Returns the origin of a key's lease, if the lease has expired.
     pub fn expired_origin(&self, key: &Key) -> Option<Dot> {
-        self.lock().get(key).filter(|it| it.ends <= clock::now()).map(|it| it.origin)
+        self.lock().get(key).filter(|it| it.expires_at <= clock::now()).map(|it| it.origin)
     }
 
     /// Stops tracking a lease, unless the key has since acquired a different one.
-    pub fn forget(&self, key: &Key, origin: Dot) {
+    pub fn remove(&self, key: &Key, origin: Dot) {
         let mut leases = self.lock();
         if leases.get(key).is_some_and(|known| known.origin == origin) {
             leases.remove(key);
@@ -85,12 +85,13 @@ impl Leases {
 mod tests {
     use super::*;
     use kvd_core::id::{KeyspaceId, RequestId};
-    use kvd_core::paxos::change::{Attempt, Change, Condition, Proposer, What, end_after};
+    use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Proposer, encode_ttl};
 
-    fn add(there: &Register, time: u64, expired: Option<Dot>) -> Register {
-        let what = What::More { by: 1, ends_ms: Some(end_after(1000)) };
+    fn add(register: &Register, time: u64, expired: Option<Dot>) -> Register {
+        let what = Operation::Increment { delta: 1, ends_ms: Some(encode_ttl(1000)) };
         let (attempt, condition) = (Attempt::First, Condition::None);
-        let change = Change { request: RequestId(time.into()), attempt, condition, what };
+        let change =
+            Change { request: RequestId(time.into()), attempt, condition, operation: what };
         let proposer = Proposer {
             ballot: Ballot { time, tag: 1 },
             keeps_history: true,
@@ -98,21 +99,21 @@ mod tests {
             expired,
             ..Proposer::default()
         };
-        change.apply_after(&proposer, there, |_| 0).register
+        change.apply(&proposer, register, |_| 0).register
     }
 
     #[test]
     fn only_a_newer_lease_moves_the_deadline() {
-        let key = Key::new(KeyspaceId::of("locks"), "k".into()).unwrap();
+        let key = Key::new(KeyspaceId::from_name("locks"), "k".into()).unwrap();
         let first = add(&Register::default(), 1, None);
-        let second = add(&first, 2, first.name());
+        let second = add(&first, 2, first.version());
         let (leases, start) = (Leases::default(), clock::now());
-        leases.note(&key, &second, start);
+        leases.record(&key, &second, start);
         for state in [&add(&second, 3, None), &first, &Register::default(), &second] {
-            leases.note(&key, state, start + Duration::from_secs(5));
-            leases.forget(&key, first.name().unwrap());
-            let Deadline { origin, ends, .. } = leases.lock()[&key];
-            assert_eq!((Some(origin), ends), (second.name(), start + Duration::from_secs(1)));
+            leases.record(&key, state, start + Duration::from_secs(5));
+            leases.remove(&key, first.version().unwrap());
+            let Deadline { origin, expires_at: ends, .. } = leases.lock()[&key];
+            assert_eq!((Some(origin), ends), (second.version(), start + Duration::from_secs(1)));
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// One node's view of whether another node is up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Opinion {
+pub struct PeerLiveness {
     /// The liveness state, such as up, suspect or down.
     pub state: State,
     /// The time of the last state change, ignoring suspicion, in Unix milliseconds. Used only for
@@ -23,7 +23,7 @@ pub struct Opinion {
     pub linked: bool,
 }
 
-impl Opinion {
+impl PeerLiveness {
     /// Returns the initial state of a member that has not been observed yet.
     fn unknown() -> Self {
         let (since_ms, since) = (clock::now_ms(), clock::now());
@@ -31,40 +31,40 @@ impl Opinion {
     }
 
     /// Returns how long the member has been in its current state.
-    pub fn lasts(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         self.since.elapsed()
     }
 }
 
 /// The liveness states of all other members.
 #[derive(Default)]
-pub struct Opinions(Mutex<BTreeMap<Uid, Opinion>>);
+pub struct LivenessTable(Mutex<BTreeMap<Uid, PeerLiveness>>);
 
-impl Opinions {
+impl LivenessTable {
     /// Returns the liveness state of a member.
-    pub fn of(&self, uid: Uid) -> Opinion {
-        self.lock().get(&uid).copied().unwrap_or_else(Opinion::unknown)
+    pub fn get(&self, uid: Uid) -> PeerLiveness {
+        self.lock().get(&uid).copied().unwrap_or_else(PeerLiveness::unknown)
     }
 
     /// Updates the set of tracked members. New members start in the unknown state.
-    pub fn take_members<V>(&self, peers: &BTreeMap<Uid, V>) {
-        let mut opinions = self.lock();
-        opinions.retain(|uid, _| peers.contains_key(uid));
+    pub fn sync_members<V>(&self, peers: &BTreeMap<Uid, V>) {
+        let mut table = self.lock();
+        table.retain(|uid, _| peers.contains_key(uid));
         for uid in peers.keys() {
-            opinions.entry(*uid).or_insert_with(Opinion::unknown);
+            table.entry(*uid).or_insert_with(PeerLiveness::unknown);
         }
     }
 
     /// Sets a member's state. Returns whether it changed, ignoring transitions into and out of
     /// suspicion.
-    pub fn conclude(&self, uid: Uid, state: State, linked: bool) -> bool {
-        let mut opinions = self.lock();
-        let opinion = opinions.entry(uid).or_insert_with(Opinion::unknown);
-        let before = std::mem::replace(&mut opinion.state, state).settled();
-        opinion.linked = linked;
-        let has_changed = before != state.settled();
+    pub fn update(&self, uid: Uid, state: State, linked: bool) -> bool {
+        let mut table = self.lock();
+        let liveness = table.entry(uid).or_insert_with(PeerLiveness::unknown);
+        let before = std::mem::replace(&mut liveness.state, state).suspect_as_up();
+        liveness.linked = linked;
+        let has_changed = before != state.suspect_as_up();
         if has_changed {
-            (opinion.since_ms, opinion.since) = (clock::now_ms(), clock::now());
+            (liveness.since_ms, liveness.since) = (clock::now_ms(), clock::now());
         }
         has_changed
     }
@@ -73,16 +73,16 @@ impl Opinions {
     /// than the one from the last check, because a rolling restart waits for the links of the
     /// previously restarted node.
     pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
-        let opinion = |(uid, opinion): (&Uid, &Opinion)| v1::Opinion {
+        let liveness = |(uid, liveness): (&Uid, &PeerLiveness)| v1::Opinion {
             uid: uid.to_bytes().to_vec().into(),
-            state: state_to_wire(opinion.state).into(),
-            since_ms: opinion.since_ms,
+            state: state_to_wire(liveness.state).into(),
+            since_ms: liveness.since_ms,
             linked: is_linked(*uid),
         };
-        self.lock().iter().map(opinion).collect()
+        self.lock().iter().map(liveness).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, Opinion>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, PeerLiveness>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,26 +17,26 @@ mod security;
 pub mod survey;
 pub mod wire;
 
-pub use cluster::{Cluster, Known, Layouts};
+pub use cluster::{Cluster, KnownLayouts, Layouts};
 pub use identity::Identity;
-pub use read_eligibility::Vote;
+pub use read_eligibility::ReadEligibility;
 pub use security::Security;
 
-use crate::node::events::Events;
+use crate::node::events::EventLog;
 use features::Features;
 use futures_util::future::{BoxFuture, FutureExt};
-use key_locks::Turns;
+use key_locks::KeyLocks;
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::{Feature, Level};
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::admission::Intake;
+use kvd_net::listener::admission::AdmissionControl;
 use kvd_net::listener::trace;
 use kvd_net::stats::Stats;
 use kvd_runtime::{clock, panics};
 use kvd_storage::Store;
-use kvd_storage::identity::Directory;
+use kvd_storage::identity::DataDirectory;
 use leases::Leases;
-use liveness::Opinions;
+use liveness::LivenessTable;
 use proto::v1::{Beat, NodeStats, Stamp};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -62,23 +62,23 @@ pub struct Node {
     /// The local storage engine.
     pub store: Store,
     /// Whether the node's copies count toward read quorums.
-    pub vote: Vote,
+    pub read_eligibility: ReadEligibility,
     /// The current snapshot of the cluster and its layouts.
     pub layouts: Layouts,
     /// The protocol levels of the cluster and its members.
     pub features: Features,
     /// The liveness state of each peer, as seen by this node.
-    pub opinions: Opinions,
+    pub liveness: LivenessTable,
     /// The TLS configuration, access control list and audit log.
     pub security: Security,
     /// Admission control for client requests.
-    pub intake: Arc<Intake>,
+    pub admission: Arc<AdmissionControl>,
     /// Statistics about client requests.
     pub stats: Arc<Stats>,
     /// The log of recent events, for operators.
-    pub events: Events,
+    pub events: EventLog,
     /// Per-key locks that serialize this node's proposals in linearizable keyspaces.
-    pub turns: Turns,
+    pub key_locks: KeyLocks,
     /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Leases,
     /// Whether the node has stored a copy of a key that it is not a replica of, and must drop it.
@@ -100,7 +100,7 @@ impl Node {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub fn new(
-        directory: Directory,
+        directory: DataDirectory,
         address: String,
         store: Store,
         security: Security,
@@ -111,17 +111,17 @@ impl Node {
         Arc::new(Self {
             uid: directory.uid(),
             address,
-            vote: Vote::of(&directory),
+            read_eligibility: ReadEligibility::from_directory(&directory),
             features,
-            identity: Identity::of(directory),
+            identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
-            opinions: Opinions::default(),
+            liveness: LivenessTable::default(),
             security,
-            intake: Arc::default(),
+            admission: Arc::default(),
             stats: Arc::default(),
-            events: Events::default(),
-            turns: Turns::default(),
+            events: EventLog::default(),
+            key_locks: KeyLocks::default(),
             leases: Leases::default(),
             has_stray: AtomicBool::new(false),
             started_at_ms: clock::now_ms(),
@@ -134,7 +134,7 @@ impl Node {
 
     /// Returns the current cluster snapshot, or an error if the node is blank.
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
-        self.layouts.cluster().ok_or_else(errors::blank)
+        self.layouts.cluster().ok_or_else(errors::not_initialized)
     }
 
     /// Returns the node's name in the cluster, or its address if it is blank.
@@ -165,7 +165,7 @@ impl Node {
     pub fn require_feature(&self, feature: Feature) -> Result<(), Failure> {
         match self.has_feature(feature) {
             true => Ok(()),
-            false => Err(self.features.refusal(&*self.cluster()?, self.uid, feature)),
+            false => Err(self.features.unavailable_error(&*self.cluster()?, self.uid, feature)),
         }
     }
 
@@ -192,7 +192,7 @@ impl Node {
     }
 
     /// Builds a heartbeat, which includes the node's statistics.
-    pub fn beat(&self) -> Beat {
+    pub fn heartbeat(&self) -> Beat {
         let (stats, now_ms) = (Some(self.status()), clock::now_ms());
         Beat {
             stats,
@@ -234,11 +234,11 @@ impl Node {
     /// Spawns `task` like [`Self::spawn`], but on the caller's runtime, so that work that continues
     /// after a client's response stays on the client threads. A panic ends only the task: see
     /// [`panics`].
-    pub fn spawn_here(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_here_boxed(Box::pin(task));
+    pub fn spawn_on_current(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on_current_boxed(Box::pin(task));
     }
 
-    fn spawn_here_boxed(&self, task: BoxFuture<'static, ()>) {
+    fn spawn_on_current_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
         let task = async move { stop.run_until_cancelled(panics::contain(task)).await };
         trace::spawn(&Handle::current(), task);

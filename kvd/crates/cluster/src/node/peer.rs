@@ -1,10 +1,10 @@
 //! The state of another member, and the API for calling it. The `link` module provides the
 //! transport. Without a link, every call fails immediately, so a dead peer never delays a request.
 
-use super::lane::{CallError, Lane, Queue, Waiting};
+use super::lane::{CallError, CallQueue, CallReceiver, Lane};
 use super::latency::Latency;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::start::Remembered;
+use kvd_core::membership::start::RecordedStart;
 use kvd_runtime::clock;
 use proto::v1::{Beat, LayoutRef, NodeStats, Stamp, answer, call};
 use std::collections::BTreeSet;
@@ -15,15 +15,15 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Time for which the statistics in a peer's heartbeat remain valid.
-const BEAT_GOOD_FOR: Duration = Duration::from_secs(5);
+const HEARTBEAT_TTL: Duration = Duration::from_secs(5);
 
 /// Time for which a member that has never been connected is considered new rather than down.
-const NEW_FOR: Duration = Duration::from_secs(5);
+const NEW_MEMBER_GRACE: Duration = Duration::from_secs(5);
 
 /// The state of a peer as seen through its link. Liveness is tracked separately in
 /// [`super::liveness`].
 #[derive(Clone, Debug)]
-pub struct Health {
+pub struct PeerHealth {
     /// The time at which the link was established, in Unix milliseconds, or 0 if there is no link.
     pub connected_ms: u64,
     /// The reason why the peer is not usable.
@@ -35,11 +35,11 @@ pub struct Health {
 }
 
 /// The receiving ends of a peer's two lanes, from which its links take calls.
-pub struct Ends {
+pub struct LaneReceivers {
     /// The receiver for latency-sensitive calls.
-    pub requests: Waiting,
+    pub requests: CallReceiver,
     /// The receiver for background calls.
-    pub bulk: Waiting,
+    pub bulk: CallReceiver,
 }
 
 /// Another member of the cluster.
@@ -50,15 +50,15 @@ pub struct Peer {
     pub address: String,
     /// The peer's latest start as persisted on this node. The lock is held while a newer one is
     /// being written.
-    pub start: tokio::sync::Mutex<Option<Remembered>>,
+    pub start: tokio::sync::Mutex<Option<RecordedStart>>,
     /// The peer's latest start, with the most recent WAL position that it has reported.
-    seen: Mutex<Option<Remembered>>,
+    latest_start: Mutex<Option<RecordedStart>>,
     /// Whether the peer has confirmed that it saw no later start of this node.
     confirmed: AtomicBool,
-    requests: Queue,
-    bulk: Queue,
+    requests: CallQueue,
+    bulk: CallQueue,
     /// The lane receivers, until the link task takes them.
-    ends: Mutex<Option<Ends>>,
+    receivers: Mutex<Option<LaneReceivers>>,
     usable: AtomicBool,
     /// Whether a request to the peer was hedged and the peer has not responded since.
     late: AtomicBool,
@@ -67,50 +67,50 @@ pub struct Peer {
     latency: Latency,
     reads: Latency,
     /// Notified when the peer connects to this node, which cancels the reconnect backoff.
-    pub back: Notify,
+    pub reconnect: Notify,
     /// Notified when the request link fails, which also closes the bulk link.
-    pub gone: Notify,
+    pub disconnected: Notify,
     /// Cancelled when the peer leaves the cluster or changes its address, which closes its links.
     pub retired: CancellationToken,
     /// Whether a layout exchange with the peer is in progress.
     pub exchanging: AtomicBool,
     /// When this node learned of the member, and whether it has been connected at any time since.
-    made: Instant,
+    created_at: Instant,
     ever_usable: AtomicBool,
     /// The digest of the layout history that the peer last reported, or 0 if it has reported none.
-    history: AtomicU64,
+    history_digest: AtomicU64,
     /// The active layouts that the peer last reported.
     layouts: Mutex<BTreeSet<LayoutId>>,
-    health: Mutex<Health>,
+    health: Mutex<PeerHealth>,
 }
 
 impl Peer {
     /// Creates a peer at `address`, with its last persisted start.
-    pub fn new(uid: Uid, address: String, start: Option<Remembered>) -> Arc<Self> {
-        let (to_requests, requests) = Queue::new(Lane::Requests);
-        let (to_bulk, bulk) = Queue::new(Lane::Bulk);
+    pub fn new(uid: Uid, address: String, start: Option<RecordedStart>) -> Arc<Self> {
+        let (to_requests, requests) = CallQueue::new(Lane::Requests);
+        let (to_bulk, bulk) = CallQueue::new(Lane::Bulk);
         Arc::new(Self {
             uid,
             address,
-            seen: Mutex::new(start),
+            latest_start: Mutex::new(start),
             start: tokio::sync::Mutex::new(start),
             confirmed: AtomicBool::new(false),
             requests: to_requests,
             bulk: to_bulk,
-            ends: Mutex::new(Some(Ends { requests, bulk })),
+            receivers: Mutex::new(Some(LaneReceivers { requests, bulk })),
             usable: AtomicBool::new(false),
             late: AtomicBool::new(false),
             latency: Latency::default(),
             reads: Latency::default(),
-            back: Notify::new(),
-            gone: Notify::new(),
+            reconnect: Notify::new(),
+            disconnected: Notify::new(),
             retired: CancellationToken::new(),
             exchanging: AtomicBool::new(false),
-            made: clock::now(),
+            created_at: clock::now(),
             ever_usable: AtomicBool::new(false),
-            history: AtomicU64::new(0),
+            history_digest: AtomicU64::new(0),
             layouts: Mutex::default(),
-            health: Mutex::new(Health {
+            health: Mutex::new(PeerHealth {
                 connected_ms: 0,
                 why: "not connected yet".into(),
                 layout: None,
@@ -120,8 +120,8 @@ impl Peer {
     }
 
     /// Takes the receivers of the peer's lanes. Only the first call returns them.
-    pub fn take_ends(&self) -> Option<Ends> {
-        lock(&self.ends).take()
+    pub fn take_receivers(&self) -> Option<LaneReceivers> {
+        lock(&self.receivers).take()
     }
 
     /// Returns whether requests should be sent to the peer.
@@ -135,7 +135,7 @@ impl Peer {
     }
 
     /// Marks the peer as late, because a request to it had to be hedged.
-    pub fn takes_long(&self) {
+    pub fn mark_late(&self) {
         self.late.store(true, Ordering::Relaxed);
     }
 
@@ -147,13 +147,13 @@ impl Peer {
 
     /// Returns the recent read latency in microseconds, or 0 if it is unknown.
     pub fn read_us(&self) -> u64 {
-        self.reads.known_us()
+        self.reads.fresh_us()
     }
 
     /// Returns the recent latency of all requests, including writes, in microseconds, or 0 if it is
     /// unknown.
     pub fn write_us(&self) -> u64 {
-        self.latency.known_us()
+        self.latency.fresh_us()
     }
 
     /// Returns whether the peer is busy with requests, in which case background work should wait.
@@ -163,7 +163,7 @@ impl Peer {
 
     /// Returns whether client puts should be sent to the peer: it is usable and has not reported a
     /// full disk.
-    pub fn takes_puts(&self) -> bool {
+    pub fn accepts_puts(&self) -> bool {
         self.is_usable() && !self.is_full()
     }
 
@@ -172,35 +172,35 @@ impl Peer {
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
-        let fresh = clock::now_ms().saturating_sub(*at_ms) < BEAT_GOOD_FOR.as_millis() as u64;
+        let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
     }
 
     /// Returns whether the peer recently reported a full disk, in which case it rejects puts.
     pub fn is_full(&self) -> bool {
-        self.said(|stats| stats.disk_full)
+        self.has_reported(|stats| stats.disk_full)
     }
 
     /// Returns whether the peer recently reported that it is not accepting client requests.
     pub fn is_draining(&self) -> bool {
-        self.said(|stats| stats.draining)
+        self.has_reported(|stats| stats.draining)
     }
 
     /// Returns whether the peer recently reported that it lost data and is not yet in sync.
     pub fn has_lost_data(&self) -> bool {
-        self.said(|stats| stats.lost_data)
+        self.has_reported(|stats| stats.lost_data)
     }
 
     /// Returns whether the peer has a recent heartbeat whose statistics satisfy `predicate`.
-    fn said(&self, what: impl FnOnce(&NodeStats) -> bool) -> bool {
+    fn has_reported(&self, predicate: impl FnOnce(&NodeStats) -> bool) -> bool {
         let health = lock(&self.health);
         let Some((beat, at_ms)) = &health.beat else { return false };
-        let fresh = clock::now_ms().saturating_sub(*at_ms) < BEAT_GOOD_FOR.as_millis() as u64;
-        fresh && beat.stats.as_ref().is_some_and(what)
+        let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
+        fresh && beat.stats.as_ref().is_some_and(predicate)
     }
 
     /// Returns a short reason why the peer is unusable or rejects puts.
-    pub fn why_not(&self) -> String {
+    pub fn unavailable_reason(&self) -> String {
         if self.is_usable() && self.is_full() {
             return "has a full disk".into();
         }
@@ -209,18 +209,18 @@ impl Peer {
     }
 
     /// Returns the peer's latest known start and WAL position.
-    pub fn seen(&self) -> Option<Remembered> {
-        *lock(&self.seen)
+    pub fn latest_start(&self) -> Option<RecordedStart> {
+        *lock(&self.latest_start)
     }
 
     /// Records a new start of the peer.
-    pub fn has_started(&self, start: Remembered) {
-        *lock(&self.seen) = Some(start);
+    pub fn record_start(&self, start: RecordedStart) {
+        *lock(&self.latest_start) = Some(start);
     }
 
     /// Records the WAL position that the peer reported for start number `count`.
-    pub fn has_logged(&self, count: u64, position: u64) {
-        if let Some(seen) = &mut *lock(&self.seen)
+    pub fn record_wal_position(&self, count: u64, position: u64) {
+        if let Some(seen) = &mut *lock(&self.latest_start)
             && seen.count == count
         {
             seen.position = seen.position.max(position);
@@ -234,7 +234,7 @@ impl Peer {
 
     /// Records that the peer saw no later start of this node. Returns whether that was already
     /// recorded.
-    pub fn confirms(&self) -> bool {
+    pub fn mark_confirmed(&self) -> bool {
         self.confirmed.swap(true, Ordering::AcqRel)
     }
 
@@ -244,15 +244,15 @@ impl Peer {
     }
 
     /// Returns a copy of the peer's link state.
-    pub fn health(&self) -> Health {
+    pub fn health(&self) -> PeerHealth {
         lock(&self.health).clone()
     }
 
     /// Triggers an immediate reconnect if the peer is unusable. Called when the peer connects to
     /// this node.
-    pub fn is_back(&self) {
+    pub fn notify_reachable(&self) {
         if !self.is_usable() {
-            self.back.notify_one();
+            self.reconnect.notify_one();
         }
     }
 
@@ -262,12 +262,12 @@ impl Peer {
     }
 
     /// Records the layouts that the peer has.
-    pub fn has_layouts(&self, layouts: BTreeSet<LayoutId>) {
+    pub fn set_layouts(&self, layouts: BTreeSet<LayoutId>) {
         *lock(&self.layouts) = layouts;
     }
 
     /// Records a heartbeat and the layout that the peer reported with it.
-    pub fn heard(&self, beat: Beat, layout: LayoutRef) {
+    pub fn record_heartbeat(&self, beat: Beat, layout: LayoutRef) {
         let mut health = lock(&self.health);
         health.beat = Some((beat, clock::now_ms()));
         health.layout = Some(layout);
@@ -275,7 +275,7 @@ impl Peer {
 
     /// Returns the approximate clock skew between the peer and this node, based on the last
     /// heartbeat.
-    pub fn clock_differs_by(&self) -> Option<Duration> {
+    pub fn clock_skew(&self) -> Option<Duration> {
         let health = lock(&self.health);
         let (beat, heard_ms) = health.beat.as_ref().filter(|(beat, _)| beat.now_ms > 0)?;
         Some(Duration::from_millis(beat.now_ms.abs_diff(*heard_ms)))
@@ -288,7 +288,7 @@ impl Peer {
     }
 
     /// Records a heartbeat that the peer sent in response to a query.
-    pub fn answered(&self, beat: Beat) {
+    pub fn record_polled_heartbeat(&self, beat: Beat) {
         lock(&self.health).beat = Some((beat, clock::now_ms()));
     }
 
@@ -312,22 +312,23 @@ impl Peer {
         deadline: Instant,
     ) -> Result<answer::Body, CallError> {
         if !self.is_usable() {
-            return Err(CallError::NotSent(self.why_not()));
+            return Err(CallError::NotSent(self.unavailable_reason()));
         }
         use call::Body::{Coordinate, Hint, Merge, Read};
         // Other call types are either instantaneous or long-running, so they do not reflect the
         // peer's request latency.
         let is_request = lane == Lane::Requests;
-        let is_telling = is_request && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
+        let is_latency_sample =
+            is_request && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
         let is_read = is_request && matches!(body, Read(_));
         let queue = if is_request { &self.requests } else { &self.bulk };
         let started = clock::now();
         let outcome = queue.call(body, bytes, deadline).await;
-        if is_telling && matches!(outcome, Ok(_) | Err(CallError::Refused(_))) {
-            self.latency.note(started.elapsed());
+        if is_latency_sample && matches!(outcome, Ok(_) | Err(CallError::Refused(_))) {
+            self.latency.record(started.elapsed());
         }
         if is_read && outcome.is_ok() {
-            self.reads.note(started.elapsed());
+            self.reads.record(started.elapsed());
         }
         outcome
     }
@@ -335,7 +336,7 @@ impl Peer {
     /// Returns whether the peer has only just become a member and its first link is still being
     /// established.
     pub fn is_new(&self) -> bool {
-        !self.ever_usable.load(Ordering::Relaxed) && self.made.elapsed() < NEW_FOR
+        !self.ever_usable.load(Ordering::Relaxed) && self.created_at.elapsed() < NEW_MEMBER_GRACE
     }
 
     /// Closes the peer's links because it was removed or replaced by an entry with a new address.
@@ -345,7 +346,7 @@ impl Peer {
     }
 
     /// Marks the peer as usable after a message on its request link.
-    pub fn came_up(&self) {
+    pub fn mark_responsive(&self) {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
         if !self.usable.swap(true, Ordering::Relaxed) {
@@ -358,7 +359,7 @@ impl Peer {
     }
 
     /// Marks the peer as unusable after `silent` without a response, until it next sends a message.
-    pub fn fell_silent(&self, silent: Duration) {
+    pub fn mark_silent(&self, silent: Duration) {
         if self.usable.swap(false, Ordering::Relaxed) {
             lock(&self.health).why = format!("did not respond for {} ms", silent.as_millis());
         }
@@ -366,22 +367,22 @@ impl Peer {
 
     /// Records that the request link failed or could not be opened. Returns whether a link had been
     /// established.
-    pub fn broke(&self, why: &str) -> bool {
+    pub fn mark_disconnected(&self, why: &str) -> bool {
         self.usable.store(false, Ordering::Relaxed);
-        self.gone.notify_waiters();
+        self.disconnected.notify_waiters();
         let mut health = lock(&self.health);
         why.clone_into(&mut health.why);
         std::mem::take(&mut health.connected_ms) != 0
     }
 
     /// Returns the digest of the layout history that the peer last reported.
-    pub fn history(&self) -> Option<u64> {
-        Some(self.history.load(Ordering::Relaxed)).filter(|digest| *digest != 0)
+    pub fn history_digest(&self) -> Option<u64> {
+        Some(self.history_digest.load(Ordering::Relaxed)).filter(|digest| *digest != 0)
     }
 
     /// Records the layout and history digest from a message's stamp.
-    pub fn names_layout(&self, stamp: &Stamp) {
-        self.history.store(stamp.history, Ordering::Relaxed);
+    pub fn record_layout(&self, stamp: &Stamp) {
+        self.history_digest.store(stamp.history, Ordering::Relaxed);
         let mut health = lock(&self.health);
         if health.layout.as_ref().is_none_or(|known| known.id != stamp.layout_id) {
             health.layout =

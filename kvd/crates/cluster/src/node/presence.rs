@@ -3,7 +3,7 @@
 use super::liveness::state_to_wire;
 use super::peer::Peer;
 use super::{Cluster, Node};
-use kvd_core::health::availability::Present;
+use kvd_core::health::availability::NodeStates;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use proto::v1::NodeState;
@@ -13,15 +13,15 @@ use std::collections::BTreeSet;
 pub fn state_of(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
     match cluster.peers.get(&uid) {
         _ if uid == node.uid => NodeState::Up,
-        Some(_) => state_to_wire(node.opinions.of(uid).state.settled()),
+        Some(_) => state_to_wire(node.liveness.get(uid).state.suspect_as_up()),
         None => NodeState::Unknown,
     }
 }
 
 /// Returns the members of the active layouts that this node considers up or suspect.
-pub fn up(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
+pub fn up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     let is_up = |uid: &Uid| {
-        let state = node.opinions.of(*uid).state;
+        let state = node.liveness.get(*uid).state;
         *uid == node.uid || matches!(state, State::Up | State::Suspect)
     };
     cluster.history.members().iter().map(|member| member.uid).filter(is_up).collect()
@@ -29,15 +29,15 @@ pub fn up(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
 
 /// Classifies the nodes in `up` by their last reported status: read eligibility, full disk and
 /// draining.
-pub fn present(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> Present {
-    let those = |own: bool, said: fn(&Peer) -> bool| {
-        let is_so = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| said(peer));
-        up.iter().copied().filter(is_so).collect()
+pub fn member_status(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> NodeStates {
+    let select = |own: bool, reported: fn(&Peer) -> bool| {
+        let matches_status = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| reported(peer));
+        up.iter().copied().filter(matches_status).collect()
     };
-    Present {
-        voting: those(node.vote.is_given(), |peer| !peer.has_lost_data()),
-        full: those(node.intake.is_disk_full(), Peer::is_full),
-        drained: those(node.intake.is_closed(), Peer::is_draining),
+    NodeStates {
+        read_eligible: select(node.read_eligibility.is_eligible(), |peer| !peer.has_lost_data()),
+        full: select(node.admission.is_disk_full(), Peer::is_full),
+        drained: select(node.admission.is_closed(), Peer::is_draining),
         up,
     }
 }

@@ -2,7 +2,7 @@
 
 use arc_swap::ArcSwap;
 use kvd_net::access::Access;
-use kvd_net::access::audit::Audit;
+use kvd_net::access::audit::AuditLog;
 use kvd_net::tls::Tls;
 use kvd_runtime::clock;
 use proto::dial::Dial;
@@ -21,12 +21,12 @@ pub struct Security {
     /// The file from which the access control list is loaded.
     pub access_file: Option<PathBuf>,
     /// The audit log of administrative actions on this node.
-    pub audit: Audit,
+    pub audit: AuditLog,
     /// The age at which a connection to a peer is replaced.
     pub link_age: Duration,
     /// The source address for connections to peers, or `None` to let the operating system choose.
     outgoing: Option<IpAddr>,
-    read_at_ms: AtomicU64,
+    loaded_at_ms: AtomicU64,
 }
 
 impl Security {
@@ -43,34 +43,34 @@ impl Security {
             tls,
             access: ArcSwap::from_pointee(access),
             access_file,
-            audit: Audit::new(data_dir),
+            audit: AuditLog::new(data_dir),
             // Replace links before the peer would close them for age.
             link_age: age_max / 2,
             outgoing,
-            read_at_ms: AtomicU64::new(clock::now_ms()),
+            loaded_at_ms: AtomicU64::new(clock::now_ms()),
         }
     }
 
     /// Returns the settings for connecting to the peer at `address`.
     pub fn dial(&self, address: &str) -> Dial {
-        let tls = self.tls.as_ref().map(|tls| tls.now().client.clone());
-        Dial { tls, from: self.outgoing_to(address) }
+        let tls = self.tls.as_ref().map(|tls| tls.current().client.clone());
+        Dial { tls, from: self.source_address_for(address) }
     }
 
     /// Returns the source address for a connection to `address`. The operating system chooses if
     /// `address` belongs to another address family, or is a host name and so might.
-    fn outgoing_to(&self, address: &str) -> Option<IpAddr> {
+    fn source_address_for(&self, address: &str) -> Option<IpAddr> {
         let to: SocketAddr = address.parse().ok()?;
         self.outgoing.filter(|from| from.is_ipv4() == to.is_ipv4())
     }
 
     /// Returns when the TLS and access files were last loaded, in Unix milliseconds.
-    pub fn read_at_ms(&self) -> u64 {
-        self.read_at_ms.load(Ordering::Relaxed)
+    pub fn loaded_at_ms(&self) -> u64 {
+        self.loaded_at_ms.load(Ordering::Relaxed)
     }
 
     /// Records that the TLS and access files were just reloaded.
-    pub fn was_read(&self) {
-        self.read_at_ms.store(clock::now_ms(), Ordering::Relaxed);
+    pub fn mark_reloaded(&self) {
+        self.loaded_at_ms.store(clock::now_ms(), Ordering::Relaxed);
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::membership::start::Start;
-use kvd_core::placement::layout::{Conflicts, Keyspace, Layout, LayoutError, Mode};
+use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Layout, LayoutError, Mode};
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, Compression, LayoutRef, NodeStart};
@@ -17,7 +17,7 @@ pub fn version() -> String {
 /// Builds a key from a peer's keyspace ID and key bytes. The keyspace may not be known to this node
 /// yet.
 pub fn key_from_peer(keyspace: u64, key: Bytes) -> Result<Key, Failure> {
-    Key::new(KeyspaceId(keyspace), key).map_err(|error| errors::key(&error))
+    Key::new(KeyspaceId(keyspace), key).map_err(|error| errors::invalid_key(&error))
 }
 
 /// Parses a layout ID. Returns `None` if it is absent or malformed.
@@ -57,9 +57,9 @@ pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
         Some(Codec::Zstd) => Compression::Zstd,
     };
     let conflicts = match keyspace.conflicts {
-        Conflicts::Siblings => v1::Conflicts::Siblings,
-        Conflicts::Newest => v1::Conflicts::Newest,
-        Conflicts::Never => v1::Conflicts::Unspecified,
+        ConflictPolicy::Siblings => v1::Conflicts::Siblings,
+        ConflictPolicy::LastWriteWins => v1::Conflicts::Newest,
+        ConflictPolicy::Linearizable => v1::Conflicts::Unspecified,
     };
     let mode = match keyspace.is_linearizable() {
         true => v1::Mode::Linearizable,
@@ -81,67 +81,69 @@ pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
 }
 
 /// Validates and converts a keyspace definition from a client. Zero values select the defaults.
-pub fn keyspace_from_wire(asked: v1::Keyspace) -> Result<Keyspace, Failure> {
-    let compression = match asked.compression() {
+pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> {
+    let compression = match requested.compression() {
         Compression::Unspecified | Compression::Off => None,
         Compression::Lz4 => Some(Codec::Lz4),
         Compression::Zstd => Some(Codec::Zstd),
     };
-    let is_linearizable = asked.mode == v1::Mode::Linearizable as i32;
-    let conflicts = match v1::Conflicts::try_from(asked.conflicts) {
+    let is_linearizable = requested.mode == v1::Mode::Linearizable as i32;
+    let conflicts = match v1::Conflicts::try_from(requested.conflicts) {
         Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) if is_linearizable => {
-            Conflicts::Never
+            ConflictPolicy::Linearizable
         }
         Ok(v1::Conflicts::Newest) if is_linearizable => {
             let why = "last-write-wins does not apply to a linearizable keyspace, which has no \
                  concurrent writes";
-            return Err(errors::argument("cannot create the keyspace", why));
+            return Err(errors::invalid_argument("cannot create the keyspace", why));
         }
-        Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) => Conflicts::Siblings,
-        Ok(v1::Conflicts::Newest) => Conflicts::Newest,
+        Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) => ConflictPolicy::Siblings,
+        Ok(v1::Conflicts::Newest) => ConflictPolicy::LastWriteWins,
         Err(_) => {
-            return Err(errors::argument(
+            return Err(errors::invalid_argument(
                 "cannot create the keyspace",
                 "this version of kvd does not support the requested conflict resolution policy; \
                  upgrade the node",
             ));
         }
     };
-    let usual = |asked: u32, usual: u32| {
-        let asked = if asked == 0 { usual } else { asked };
-        u8::try_from(asked).unwrap_or(u8::MAX) // rejected below, like any other out-of-range value
+    let or_default = |requested: u32, or_default: u32| {
+        let requested = if requested == 0 { or_default } else { requested };
+        u8::try_from(requested).unwrap_or(u8::MAX) // rejected below, like any other out-of-range value
     };
-    let n = usual(asked.n, 3);
+    let n = or_default(requested.n, 3);
     let majority = u32::from(n) / 2 + 1;
     let keyspace = Keyspace {
         n,
-        r: usual(asked.r, majority),
-        w: usual(asked.w, majority),
+        r: or_default(requested.r, majority),
+        w: or_default(requested.w, majority),
         mode: match is_linearizable {
             true => Mode::Strict,
-            false => mode_from_wire(Some(asked.mode), Mode::Sloppy),
+            false => mode_from_wire(Some(requested.mode), Mode::Sloppy),
         },
         compression,
         conflicts,
-        ttl_ms: asked.ttl_ms,
-        ttl_max_ms: asked.ttl_max_ms,
-        group_by: match asked.group_by.as_bytes() {
+        ttl_ms: requested.ttl_ms,
+        ttl_max_ms: requested.ttl_max_ms,
+        group_by: match requested.group_by.as_bytes() {
             [] => None,
             [byte] => Some(*byte),
             _ => {
-                return Err(errors::layout_refused(&LayoutError::GroupBy { keyspace: asked.name }));
+                return Err(errors::layout_rejected(&LayoutError::GroupBy {
+                    keyspace: requested.name,
+                }));
             }
         },
-        value_bytes_max: match asked.value_bytes_max {
+        value_bytes_max: match requested.value_bytes_max {
             0 => proto::VALUE_BYTES_MAX,
             bytes => bytes,
         },
-        name: asked.name,
+        name: requested.name,
         stamp: 1,
         generation: 0,
-        made_as: None,
+        original_name: None,
     };
-    keyspace.check().map_err(|error| errors::layout_refused(&error))?;
+    keyspace.check().map_err(|error| errors::layout_rejected(&error))?;
     Ok(keyspace)
 }
 
@@ -154,16 +156,16 @@ pub fn mode_to_wire(mode: Mode) -> v1::Mode {
 }
 
 /// Returns the requested mode, or `current` if none is specified.
-pub fn mode_from_wire(asked: Option<i32>, now: Mode) -> Mode {
-    match asked.map(v1::Mode::try_from) {
+pub fn mode_from_wire(requested: Option<i32>, current: Mode) -> Mode {
+    match requested.map(v1::Mode::try_from) {
         Some(Ok(v1::Mode::Sloppy)) => Mode::Sloppy,
         Some(Ok(v1::Mode::Strict)) => Mode::Strict,
-        _ => now,
+        _ => current,
     }
 }
 
 /// Returns the requested N, R or W, or `current` if none is specified. A value that is too large is
 /// rejected later by [`Keyspace::check`].
-pub fn count_from_wire(asked: Option<u32>, now: u8) -> u8 {
-    asked.map_or(now, |asked| u8::try_from(asked).unwrap_or(u8::MAX))
+pub fn count_from_wire(requested: Option<u32>, current: u8) -> u8 {
+    requested.map_or(current, |requested| u8::try_from(requested).unwrap_or(u8::MAX))
 }

@@ -5,12 +5,12 @@ use super::wire_layout;
 use crate::membership::exchange;
 use crate::node::lane::CallError;
 use crate::node::wire::{key_from_peer, layout_id};
-use crate::node::{Cluster, Known, Node};
+use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_failure;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::paxos::{Ask, Ballot, Refused, Register};
+use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::Coverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -22,7 +22,7 @@ use std::time::Instant;
 
 /// An acceptor's response to a successful prepare or accept.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct AcceptorResponse {
     /// The state that the acceptor had previously accepted.
     pub register: Register,
     /// The number of times that the acceptor's node has started.
@@ -36,21 +36,26 @@ pub struct Told {
 pub type Promises = BTreeMap<Uid, u64>;
 
 /// Sends a prepare or accept to one replica of a key. `known` holds the proposer's layouts.
-pub async fn ask(
+pub async fn call_acceptor(
     node: &Arc<Node>,
-    (cluster, known): (&Cluster, &Known),
-    on: Uid,
+    (cluster, known): (&Cluster, &KnownLayouts),
+    target: Uid,
     key: &Key,
-    (ask, promises): (Ask, &Promises),
+    (ask, promises): (AcceptorRequest, &Promises),
     deadline: Instant,
-) -> Result<Result<Told, Refused>, CallError> {
-    if on == node.uid {
-        return here(node, on, key, (ask, promises), known).await.map_err(CallError::Refused);
+) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
+    if target == node.uid {
+        return apply_local(node, target, key, (ask, promises), known)
+            .await
+            .map_err(CallError::Refused);
     }
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = cluster
+        .peers
+        .get(&target)
+        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     let (ballot, object, next) = match &ask {
-        Ask::Promise(ballot) => (ballot, Bytes::new(), None),
-        Ask::Take { ballot, register, next } => {
+        AcceptorRequest::Promise(ballot) => (ballot, Bytes::new(), None),
+        AcceptorRequest::Accept { ballot, register, next } => {
             (ballot, register.object().encode().into(), Some(to_wire(*next)))
         }
     };
@@ -72,29 +77,29 @@ pub async fn ask(
     });
     match peer.call(body, bytes, deadline).await? {
         answer::Body::Decide(DecideAnswer { above: Some(above), .. }) => {
-            Ok(Err(Refused(from_wire(&above))))
+            Ok(Err(BallotRejected(from_wire(&above))))
         }
         answer::Body::Decide(DecideAnswer { object, starts, collected, .. }) => {
-            let register = register(object).map_err(|error| CallError::Lost(error.what))?;
-            Ok(Ok(Told { register, starts, collected }))
+            let register = decode_register(object).map_err(|error| CallError::Lost(error.what))?;
+            Ok(Ok(AcceptorResponse { register, starts, collected }))
         }
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
 /// Decodes a register from a message. Empty bytes mean an unwritten register.
-pub fn register(object: Bytes) -> Result<Register, Failure> {
+pub fn decode_register(object: Bytes) -> Result<Register, Failure> {
     if object.is_empty() {
         return Ok(Register::default());
     }
     let object = Object::decode(object);
     object
-        .map(Register::of)
-        .map_err(|error| errors::argument("failed to decode the object", error.to_string()))
+        .map(Register::from_object)
+        .map_err(|error| errors::invalid_argument("failed to decode the object", error.to_string()))
 }
 
 /// Encodes a register for a message. An unwritten register becomes empty bytes.
-pub fn encoded(register: &Register) -> Bytes {
+pub fn encode_register(register: &Register) -> Bytes {
     match register.object().clock().is_empty() {
         true => Bytes::new(),
         false => register.object().encode().into(),
@@ -102,86 +107,96 @@ pub fn encoded(register: &Register) -> Bytes {
 }
 
 /// Handles a prepare or accept from a peer.
-pub async fn asked(node: &Arc<Node>, from: Uid, it: DecideCall) -> Result<answer::Body, Failure> {
-    let key = key_from_peer(it.keyspace, it.key)?;
-    let bad = |why: &str| errors::argument("invalid Paxos request", why);
-    let ballot = from_wire(&it.ballot.ok_or_else(|| bad("the ballot is missing"))?);
-    let newest = layout_id(&it.layout_id).ok_or_else(|| bad("the layout ID is missing"))?;
-    let known = Known { newest, sets: it.sets.iter().filter_map(|id| layout_id(id)).collect() };
-    let ask = match it.object.is_empty() {
-        true => Ask::Promise(ballot),
+pub async fn handle_call(
+    node: &Arc<Node>,
+    from: Uid,
+    item: DecideCall,
+) -> Result<answer::Body, Failure> {
+    let key = key_from_peer(item.keyspace, item.key)?;
+    let invalid = |why: &str| errors::invalid_argument("invalid Paxos request", why);
+    let ballot = from_wire(&item.ballot.ok_or_else(|| invalid("the ballot is missing"))?);
+    let newest = layout_id(&item.layout_id).ok_or_else(|| invalid("the layout ID is missing"))?;
+    let known =
+        KnownLayouts { newest, sets: item.sets.iter().filter_map(|id| layout_id(id)).collect() };
+    let ask = match item.object.is_empty() {
+        true => AcceptorRequest::Promise(ballot),
         false => {
-            let next = it.next.as_ref().map_or(ballot, from_wire);
-            Ask::Take { ballot, register: register(it.object)?, next }
+            let next = item.next.as_ref().map_or(ballot, from_wire);
+            AcceptorRequest::Accept { ballot, register: decode_register(item.object)?, next }
         }
     };
-    let promise = |it: &Promise| Some((Uid::from_slice(&it.uid)?, it.starts));
-    let promises = it.promises.iter().filter_map(promise).collect();
-    let told = here(node, from, &key, (ask, &promises), &known).await?;
-    Ok(answer::Body::Decide(match told {
-        Err(Refused(above)) => {
+    let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
+    let promises = item.promises.iter().filter_map(promise).collect();
+    let response = apply_local(node, from, &key, (ask, &promises), &known).await?;
+    Ok(answer::Body::Decide(match response {
+        Err(BallotRejected(above)) => {
             DecideAnswer { above: Some(to_wire(above)), ..DecideAnswer::default() }
         }
-        Ok(Told { register, starts, collected }) => {
-            DecideAnswer { object: encoded(&register), above: None, starts, collected }
+        Ok(AcceptorResponse { register, starts, collected }) => {
+            DecideAnswer { object: encode_register(&register), above: None, starts, collected }
         }
     }))
 }
 
-async fn here(
+async fn apply_local(
     node: &Arc<Node>,
     from: Uid,
     key: &Key,
-    (ask, promises): (Ask, &Promises),
-    known: &Known,
-) -> Result<Result<Told, Refused>, Failure> {
+    (ask, promises): (AcceptorRequest, &Promises),
+    known: &KnownLayouts,
+) -> Result<Result<AcceptorResponse, BallotRejected>, Failure> {
     // Check the layout both before and after the write, because a write under a superseded layout
     // must not count.
-    check(node, from, key, known).await?;
-    if !node.vote.is_given() {
-        return Err(errors::no_vote());
+    check_layout(node, from, key, known).await?;
+    if !node.read_eligibility.is_eligible() {
+        return Err(errors::excluded_from_quorums());
     }
     let cluster = node.cluster()?;
     let starts = node.identity.start().count;
     let starts_of = |uid: &Uid| match *uid == node.uid {
         true => Some(starts),
-        false => Some(cluster.peers.get(uid)?.seen()?.count),
+        false => Some(cluster.peers.get(uid)?.latest_start()?.count),
     };
     // An acceptor that has restarted since it promised may have lost that promise and made a
     // conflicting one.
     if promises.iter().any(|(uid, then)| starts_of(uid).is_some_and(|now| now > *then)) {
-        return Ok(Err(Refused(Ballot::default())));
+        return Ok(Err(BallotRejected(Ballot::default())));
     }
     let taken = match &ask {
-        Ask::Take { register, .. } => Some((register.clone(), clock::now())),
-        Ask::Promise(_) => None,
+        AcceptorRequest::Accept { register, .. } => Some((register.clone(), clock::now())),
+        AcceptorRequest::Promise(_) => None,
     };
-    let (decided, synced) = node.store.decide(key.clone(), ask);
+    let (decided, synced) = node.store.apply_paxos_request(key.clone(), ask);
     let decided = decided.await.map_err(|_| errors::storage_dropped())?;
     let decided = decided.map_err(|error| store_failure(&error))?;
     let synced = synced.await.map_err(|_| errors::storage_dropped())?;
     synced.map_err(|error| store_failure(&error))?;
-    check(node, from, key, known).await?;
+    check_layout(node, from, key, known).await?;
     if let (Some((taken, seen)), Ok(_)) = (taken, &decided) {
-        node.leases.note(key, &taken, seen);
+        node.leases.record(key, &taken, seen);
     }
     let collected = node.store.collected_through(key);
-    Ok(decided.map(|register| Told { register, starts, collected }))
+    Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
 }
 
 /// Checks that this node is a replica of the key, and that the proposer knows all the other
 /// replicas.
-async fn check(node: &Arc<Node>, from: Uid, key: &Key, known: &Known) -> Result<(), Failure> {
+async fn check_layout(
+    node: &Arc<Node>,
+    from: Uid,
+    key: &Key,
+    known: &KnownLayouts,
+) -> Result<(), Failure> {
     let cluster = node.cluster()?;
     let mut covers = cluster.covers(key, known);
     if covers == Coverage::Ahead
         && from != node.uid
-        && Box::pin(exchange::learn_of(node, from, known.newest)).await
+        && Box::pin(exchange::fetch_layout(node, from, known.newest)).await
     {
         covers = node.cluster()?.covers(key, known);
     }
     if covers != Coverage::Known {
-        return Err(errors::write_stale());
+        return Err(errors::coordinator_layout_stale());
     }
     match cluster.history.is_foreign(node.uid, key.keyspace(), key.token()) {
         true => Err(errors::layout_stale()),

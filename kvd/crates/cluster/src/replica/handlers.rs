@@ -1,17 +1,17 @@
 //! Handles calls from peers that read or write this node's copy of a key.
 
-use super::{corrupt, keep_hint_here, kept_for_homes};
+use super::{corrupt, merged_hints, store_hint_local};
 use crate::membership::exchange;
 use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, layout_id};
-use crate::node::{Cluster, Known, Node};
+use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_failure;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::history::Coverage;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
-use kvd_storage::{Answer, Encoded, StoreError};
+use kvd_storage::{Completion, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
 };
@@ -25,73 +25,74 @@ use std::time::Instant;
 pub fn read(
     node: &Node,
     cluster: &Cluster,
-    ask: &ReadCall,
+    request: &ReadCall,
 ) -> Option<Result<answer::Body, Failure>> {
-    let key = match key_from_peer(ask.keyspace, ask.key.clone()) {
+    let key = match key_from_peer(request.keyspace, request.key.clone()) {
         Ok(key) => key,
         Err(failure) => return Some(Err(failure)),
     };
-    if ask.with_hints {
-        let kept = kept_for_homes(node, cluster, &key);
-        let object = kept.map(|object| object.encode().into()).unwrap_or_default();
+    if request.with_hints {
+        let hints = merged_hints(node, cluster, &key);
+        let object = hints.map(|object| object.encode().into()).unwrap_or_default();
         return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
     }
     // Check before reading, because eligibility that is restored during the read does not apply to
     // this copy.
-    let no_vote = !node.vote.is_given();
-    let copy = match ask.outline {
+    let no_vote = !node.read_eligibility.is_eligible();
+    let copy = match request.outline {
         true => node.store.read_outlined(&key),
-        false => node.store.read_encoded(&key).map(|copy| copy.map(Encoded::Whole)),
+        false => node.store.read_encoded(&key).map(|copy| copy.map(EncodedCopy::Full)),
     };
     let mut answer = ReadAnswer::default();
     match copy {
         Ok(None) => {}
-        Ok(Some(Encoded::Outline(outline))) => answer.outline = outline,
-        Ok(Some(Encoded::Whole(copy))) if !(copy.is_partial && ask.heal) => {
+        Ok(Some(EncodedCopy::Outline(outline))) => answer.outline = outline,
+        Ok(Some(EncodedCopy::Full(copy))) if !(copy.is_partial && request.heal) => {
             (answer.object, answer.partial) = (copy.object, copy.is_partial);
         }
         Ok(Some(_)) => return None,
-        Err(StoreError::BadRecord) if ask.heal => return None,
+        Err(StoreError::BadRecord) if request.heal => return None,
         Err(error) => return Some(Err(store_failure(&error))),
     }
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
     let now = node.cluster().ok()?;
-    let may_read = |under| now.history.may_read(node.uid, under, key.keyspace(), key.token());
-    match layout_id(&ask.layout_id).map(may_read) {
+    let may_read = |under| now.history.check_read(node.uid, under, key.keyspace(), key.token());
+    match layout_id(&request.layout_id).map(may_read) {
         None | Some(Coverage::Known) => {}
         Some(Coverage::Stale) => return Some(Err(errors::replica_closed())),
         Some(Coverage::Ahead) => return None,
     }
-    answer.no_vote = no_vote || !node.vote.is_given() || answer.partial;
+    answer.no_vote = no_vote || !node.read_eligibility.is_eligible() || answer.partial;
     Some(Ok(answer::Body::Read(answer)))
 }
 
 /// Responds to a read like [`read`], after fetching the caller's layout and repairing the copy
 /// where possible.
-pub async fn read_later(
+pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
-    ask: ReadCall,
+    request: ReadCall,
     (lane, until): (Lane, Instant),
 ) -> Result<answer::Body, Failure> {
-    if let Some(under) = layout_id(&ask.layout_id) {
-        exchange::learn_of(node, from, under).await;
+    if let Some(under) = layout_id(&request.layout_id) {
+        exchange::fetch_layout(node, from, under).await;
     }
-    let healed = match ask.heal {
+    let healed = match request.heal {
         true => {
-            let key = key_from_peer(ask.keyspace, ask.key.clone())?;
-            corrupt::copy(node, &key, lane, until).await
+            let key = key_from_peer(request.keyspace, request.key.clone())?;
+            corrupt::repair_copy(node, &key, lane, until).await
         }
         false => Ok(Object::default()),
     };
     let cluster = node.cluster()?;
-    let read = read(node, &cluster, &ReadCall { heal: false, ..ask });
+    let read = read(node, &cluster, &ReadCall { heal: false, ..request });
     match (read.unwrap_or_else(|| Err(errors::replica_closed())), healed) {
         (Err(error), healed) if error.code() == ErrorCode::RecordBad => {
             healed?;
-            let damaged = ReadAnswer { no_vote: true, partial: true, ..ReadAnswer::default() };
-            Ok(answer::Body::Read(damaged))
+            let corrupt_answer =
+                ReadAnswer { no_vote: true, partial: true, ..ReadAnswer::default() };
+            Ok(answer::Body::Read(corrupt_answer))
         }
         (read, _) => read,
     }
@@ -102,27 +103,28 @@ pub async fn read_later(
 pub async fn merge_all(
     node: &Arc<Node>,
     from: Uid,
-    asks: Vec<(u64, MergeCall)>,
+    requests: Vec<(u64, MergeCall)>,
 ) -> Vec<(u64, Result<answer::Body, Failure>)> {
     let (mut answers, mut merged) =
-        (Vec::with_capacity(asks.len()), Vec::with_capacity(asks.len()));
-    let mut objects = Vec::with_capacity(asks.len());
+        (Vec::with_capacity(requests.len()), Vec::with_capacity(requests.len()));
+    let mut objects = Vec::with_capacity(requests.len());
     let mut outlines = Vec::new();
-    for (id, mut ask) in asks {
-        if !ask.outline.is_empty() {
-            match merge_outline(node, from, ask) {
+    for (id, mut request) in requests {
+        if !request.outline.is_empty() {
+            match merge_outline(node, from, request) {
                 Ok(merging) => outlines.push((id, merging)),
                 Err(failure) => answers.push((id, Err(failure))),
             }
             continue;
         }
-        let key = key_from_peer(ask.keyspace, std::mem::take(&mut ask.key));
-        let object = Object::decode(std::mem::take(&mut ask.object))
-            .map_err(|error| errors::argument("failed to decode the object", error.to_string()));
+        let key = key_from_peer(request.keyspace, std::mem::take(&mut request.key));
+        let object = Object::decode(std::mem::take(&mut request.object)).map_err(|error| {
+            errors::invalid_argument("failed to decode the object", error.to_string())
+        });
         match key.and_then(|key| Ok((key, object?))) {
             Ok((key, object)) => {
-                node.leases.note_copy(&key, &object);
-                merged.push((id, key.clone(), object.newest(), ask));
+                node.leases.record_copy(&key, &object);
+                merged.push((id, key.clone(), object.ranked_write(), request));
                 objects.push((key, object));
             }
             Err(failure) => answers.push((id, Err(failure))),
@@ -130,15 +132,17 @@ pub async fn merge_all(
     }
     let synced = match objects.is_empty() {
         true => Ok(()),
-        false => from_store(node.store.merge_all(objects)).await,
+        false => await_store(node.store.merge_all(objects)).await,
     };
-    for (id, key, sent, ask) in merged {
+    for (id, key, sent, request) in merged {
         let outcome = match &synced {
-            Ok(()) => is_right(node, from, &key, &ask).await,
+            Ok(()) => check_placement(node, from, &key, &request).await,
             Err(failure) => Err(failure.clone()),
         };
         // The dot breaks ties between equal ranks, as it does in the merge.
-        let newer = sent.and_then(|sent| node.store.newest(&key).filter(|there| *there > sent));
+        let newer = sent.and_then(|sent| {
+            node.store.lww_version(&key).filter(|stored_version| *stored_version > sent)
+        });
         let newest = newer.map_or(0, |(rank, _)| rank.0);
         let stored = MergeAnswer { newest, needs_object: false };
         answers.push((id, outcome.map(|()| answer::Body::Merge(stored))));
@@ -153,45 +157,51 @@ pub async fn merge_all(
 fn merge_outline(
     node: &Arc<Node>,
     from: Uid,
-    ask: MergeCall,
+    request: MergeCall,
 ) -> Result<impl Future<Output = Result<answer::Body, Failure>>, Failure> {
-    let key = key_from_peer(ask.keyspace, ask.key.clone())?;
-    let outline = Outline::decode(ask.outline.clone())
-        .map_err(|error| errors::argument("failed to decode the object metadata", error.to_string()))?;
+    let key = key_from_peer(request.keyspace, request.key.clone())?;
+    let outline = Outline::decode(request.outline.clone()).map_err(|error| {
+        errors::invalid_argument("failed to decode the object metadata", error.to_string())
+    })?;
     let (merged, synced) = node.store.merge_outline(key.clone(), outline);
     Ok(async move {
-        let needs_object = !from_store(merged).await?;
+        let needs_object = !await_store(merged).await?;
         if !needs_object {
-            from_store(synced).await?;
-            is_right(node, from, &key, &ask).await?;
+            await_store(synced).await?;
+            check_placement(node, from, &key, &request).await?;
         }
         // An outline adds no version, so there is none that could have been outranked.
         Ok(answer::Body::Merge(MergeAnswer { newest: 0, needs_object }))
     })
 }
 
-async fn from_store<T>(answer: Answer<T>) -> Result<T, Failure> {
+async fn await_store<T>(answer: Completion<T>) -> Result<T, Failure> {
     answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
 /// Checks that a merged object is stored where reads will look for it. This must run after the
 /// write, because a layout learned before the write completed may already have moved reads
 /// elsewhere.
-async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Result<(), Failure> {
+async fn check_placement(
+    node: &Arc<Node>,
+    from: Uid,
+    key: &Key,
+    request: &MergeCall,
+) -> Result<(), Failure> {
     let cluster = node.cluster()?;
     let is_foreign = cluster.history.is_foreign(node.uid, key.keyspace(), key.token());
     if is_foreign {
         node.has_stray.store(true, Ordering::Relaxed);
     }
-    if let Some(newest) = layout_id(&ask.layout_id) {
-        let sets = ask.sets.iter().filter_map(|id| layout_id(id)).collect();
-        let known = Known { newest, sets };
+    if let Some(newest) = layout_id(&request.layout_id) {
+        let sets = request.sets.iter().filter_map(|id| layout_id(id)).collect();
+        let known = KnownLayouts { newest, sets };
         let mut covers = cluster.covers(key, &known);
-        if covers == Coverage::Ahead && Box::pin(exchange::learn_of(node, from, newest)).await {
+        if covers == Coverage::Ahead && Box::pin(exchange::fetch_layout(node, from, newest)).await {
             covers = node.cluster()?.covers(key, &known);
         }
         if covers != Coverage::Known {
-            return Err(errors::write_stale());
+            return Err(errors::coordinator_layout_stale());
         }
     } else if is_foreign {
         // This node may be dropping its copies, including this one, so the sender must keep its
@@ -201,13 +211,15 @@ async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Re
     Ok(())
 }
 
-pub async fn keep_hint(node: &Node, ask: HintCall) -> Result<answer::Body, Failure> {
-    let key = key_from_peer(ask.keyspace, ask.key)?;
-    let home = Uid::from_slice(&ask.home_uid)
-        .ok_or_else(|| errors::argument("invalid hint target", "a node UID must be 16 bytes"))?;
-    let object = Object::decode(ask.object)
-        .map_err(|error| errors::argument("failed to decode the object", error.to_string()))?;
-    keep_hint_here(node, home, &key, object).await?;
+pub async fn store_hint(node: &Node, request: HintCall) -> Result<answer::Body, Failure> {
+    let key = key_from_peer(request.keyspace, request.key)?;
+    let primary = Uid::from_slice(&request.home_uid).ok_or_else(|| {
+        errors::invalid_argument("invalid hint target", "a node UID must be 16 bytes")
+    })?;
+    let object = Object::decode(request.object).map_err(|error| {
+        errors::invalid_argument("failed to decode the object", error.to_string())
+    })?;
+    store_hint_local(node, primary, &key, object).await?;
     // Check after storing, because a leaving node only hands off the hints that it had stored
     // before.
     if node.is_leaving() {

@@ -16,50 +16,54 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Maximum total size of the copies in one response. A single larger copy is still returned.
-const ANSWER_BYTES: usize = 3 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// Returns whether `id` is the only active layout on this node.
-fn is_the_layout(node: &Node, id: Option<LayoutId>) -> bool {
+fn is_only_active_layout(node: &Node, id: Option<LayoutId>) -> bool {
     node.cluster().is_ok_and(|now| now.history.is_settled() && id == Some(now.layout.id()))
 }
 
 /// Merges objects into the local copies, and waits until they are durable.
-pub async fn merge(node: &Arc<Node>, ask: MergeManyCall) -> Result<answer::Body, Failure> {
-    let layout = layout_id(&ask.layout_id);
-    if !is_the_layout(node, layout) {
-        return Err(errors::write_stale());
+pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::Body, Failure> {
+    let layout = layout_id(&request.layout_id);
+    if !is_only_active_layout(node, layout) {
+        return Err(errors::coordinator_layout_stale());
     }
-    if ask.keys.len() != ask.objects.len() {
-        return Err(errors::argument("invalid batch merge request", "the numbers of keys and objects differ"));
+    if request.keys.len() != request.objects.len() {
+        return Err(errors::invalid_argument(
+            "invalid batch merge request",
+            "the numbers of keys and objects differ",
+        ));
     }
-    let bad = |error: String| errors::argument("failed to decode the object", error);
-    let objects = ask.keys.into_iter().zip(ask.objects).map(|(key, object)| {
+    let bad = |error: String| errors::invalid_argument("failed to decode the object", error);
+    let objects = request.keys.into_iter().zip(request.objects).map(|(key, object)| {
         let object = Object::decode(object).map_err(|error| bad(error.to_string()))?;
-        Ok((key_from_peer(ask.keyspace, key)?, object))
+        Ok((key_from_peer(request.keyspace, key)?, object))
     });
     let objects = objects.collect::<Result<Vec<_>, Failure>>()?;
-    let ranked = objects.iter().filter_map(|(key, object)| Some((key.clone(), object.newest()?)));
+    let ranked =
+        objects.iter().filter_map(|(key, object)| Some((key.clone(), object.ranked_write()?)));
     let ranked: Vec<_> = ranked.collect();
     let synced = node.store.merge_all(objects).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))?;
     // Check again after the write, because a layout learned in the meantime may already have moved
     // reads elsewhere.
-    if !is_the_layout(node, layout) {
+    if !is_only_active_layout(node, layout) {
         node.has_stray.store(true, Ordering::Relaxed);
-        return Err(errors::write_stale());
+        return Err(errors::coordinator_layout_stale());
     }
     let newer = ranked.into_iter().map(|(key, sent)| {
-        let there = node.store.newest(&key).filter(|there| *there > sent);
-        there.map_or(0, |(rank, _)| rank.0)
+        let stored = node.store.lww_version(&key).filter(|stored| *stored > sent);
+        stored.map_or(0, |(rank, _)| rank.0)
     });
     Ok(answer::Body::MergeMany(MergeManyAnswer { newest: newer.collect() }))
 }
 
 /// Responds to a peer's read of many keys with the local copies.
-pub async fn read(node: &Arc<Node>, ask: ReadManyCall) -> Result<answer::Body, Failure> {
-    let keys = ask.keys.into_iter().map(|key| key_from_peer(ask.keyspace, key));
+pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Body, Failure> {
+    let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
-    let objects = copies(node, keys, layout_id(&ask.layout_id), |node, key| {
+    let objects = read_copies(node, keys, layout_id(&request.layout_id), |node, key| {
         Ok(match node.store.read_encoded(key)? {
             Some(copy) if copy.is_partial => return Err(StoreError::BadRecord),
             Some(copy) => (copy.object.len(), copy.object),
@@ -70,12 +74,12 @@ pub async fn read(node: &Arc<Node>, ask: ReadManyCall) -> Result<answer::Body, F
 }
 
 /// Reads the local copies of many keys for a request that this node coordinates.
-pub async fn read_here(
+pub async fn read_local(
     node: &Arc<Node>,
     keys: Vec<Key>,
     layout: LayoutId,
 ) -> Result<Vec<Object>, Failure> {
-    copies(node, keys, Some(layout), |node, key| {
+    read_copies(node, keys, Some(layout), |node, key| {
         Ok(match node.store.read(key)? {
             Some(copy) if copy.is_partial() => return Err(StoreError::BadRecord),
             Some(copy) => (copy.encoded_len(), copy),
@@ -87,13 +91,13 @@ pub async fn read_here(
 
 /// Reads the copies of as many leading keys as fit in one response. Fails unless this node counts
 /// toward read quorums and `layout` is its only active layout.
-async fn copies<T: Send + 'static>(
+async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
     keys: Vec<Key>,
     layout: Option<LayoutId>,
     read: impl Fn(&Node, &Key) -> Result<(usize, T), StoreError> + Send + 'static,
 ) -> Result<Vec<T>, Failure> {
-    let had_vote = node.vote.is_given(); // checked both before and after the reads
+    let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the reads
     let this = Arc::clone(node);
     // Use a blocking thread, because this may read hundreds of uncached records.
     let walk = blocking::spawn(move || {
@@ -101,7 +105,7 @@ async fn copies<T: Send + 'static>(
         for key in keys {
             let (length, copy) = read(&this, &key)?;
             bytes += length;
-            if bytes > ANSWER_BYTES && !found.is_empty() {
+            if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
                 break;
             }
             found.push(copy);
@@ -112,7 +116,8 @@ async fn copies<T: Send + 'static>(
     let found = found.map_err(|error: StoreError| store_failure(&error))?;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
-    match had_vote && node.vote.is_given() && is_the_layout(node, layout) {
+    match was_eligible && node.read_eligibility.is_eligible() && is_only_active_layout(node, layout)
+    {
         true => Ok(found),
         false => Err(errors::replica_closed()),
     }

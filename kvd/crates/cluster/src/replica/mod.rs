@@ -16,7 +16,7 @@ pub mod many;
 pub mod selection;
 
 use crate::node::lane::{CallError, Lane};
-use crate::node::{Cluster, Known, Node};
+use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_failure;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ use std::time::Instant;
 
 /// Returns whether an error was caused by a layout change, so that a retry with the current layout
 /// may succeed.
-pub fn is_of_layout(error: &CallError) -> bool {
+pub fn is_layout_error(error: &CallError) -> bool {
     use ErrorCode::{LayoutStale, ReplicaClosed};
     match error {
         CallError::Refused(detail) => matches!(detail.code(), LayoutStale | ReplicaClosed),
@@ -53,23 +53,23 @@ pub struct ReplicaCopy {
     pub object: Object,
     /// Whether the copy counts toward read quorums. It does not if it is partial or its node has
     /// lost data.
-    pub votes: bool,
+    pub counts_for_quorum: bool,
 }
 
 /// Reads the hints that a fallback node stores for a key, merged into one object.
 pub async fn read_hints(
     node: &Arc<Node>,
     cluster: &Cluster,
-    on: Uid,
+    target: Uid,
     key: &Key,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    if on == node.uid {
-        let object = kept_for_homes(node, cluster, key).unwrap_or_default();
-        return Ok(ReplicaCopy { object, votes: true });
+    if target == node.uid {
+        let object = merged_hints(node, cluster, key).unwrap_or_default();
+        return Ok(ReplicaCopy { object, counts_for_quorum: true });
     }
-    let ask = ReadCall { with_hints: true, ..read_call(key, None) };
-    read_on(cluster, (Lane::Requests, on), ask, deadline).await
+    let request = ReadCall { with_hints: true, ..read_call(key, None) };
+    read_remote(cluster, (Lane::Requests, target), request, deadline).await
 }
 
 /// Reads a replica's copy of a key as stored, without merging or repair, either locally or over
@@ -77,30 +77,31 @@ pub async fn read_hints(
 pub async fn read_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
-    (lane, on): (Lane, Uid),
+    (lane, target): (Lane, Uid),
     key: &Key,
     under: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    if on == node.uid {
-        let had_vote = node.vote.is_given(); // checked both before and after the read
+    if target == node.uid {
+        let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
         let object = node.store.read(key);
         let object = object.map_err(|error| CallError::Refused(store_failure(&error)))?;
         if under.is_some_and(|under| !may_read(node, key, under)) {
             return Err(CallError::Refused(errors::replica_closed()));
         }
         let object = object.unwrap_or_default();
-        let votes = had_vote && node.vote.is_given() && !object.is_partial();
-        return Ok(ReplicaCopy { object, votes });
+        let counts_for_quorum =
+            was_eligible && node.read_eligibility.is_eligible() && !object.is_partial();
+        return Ok(ReplicaCopy { object, counts_for_quorum });
     }
-    read_on(cluster, (lane, on), read_call(key, under), deadline).await
+    read_remote(cluster, (lane, target), read_call(key, under), deadline).await
 }
 
 /// Returns whether this node may serve reads of `key` as a replica in layout `under`.
 fn may_read(node: &Node, key: &Key, under: LayoutId) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let (keyspace, token) = (key.keyspace(), key.token());
-    cluster.history.may_read(node.uid, under, keyspace, token) == Coverage::Known
+    cluster.history.check_read(node.uid, under, keyspace, token) == Coverage::Known
 }
 
 fn read_call(key: &Key, under: Option<LayoutId>) -> ReadCall {
@@ -108,48 +109,51 @@ fn read_call(key: &Key, under: Option<LayoutId>) -> ReadCall {
     ReadCall { keyspace, key, layout_id, ..ReadCall::default() }
 }
 
-async fn read_on(
+async fn read_remote(
     cluster: &Cluster,
     to: (Lane, Uid),
-    ask: ReadCall,
+    request: ReadCall,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    copy_in(answer_of(cluster, to, ask, deadline).await?)
+    decode_copy(send_read(cluster, to, request, deadline).await?)
 }
 
-async fn answer_of(
+async fn send_read(
     cluster: &Cluster,
-    (lane, on): (Lane, Uid),
-    ask: ReadCall,
+    (lane, target): (Lane, Uid),
+    request: ReadCall,
     deadline: Instant,
 ) -> Result<ReadAnswer, CallError> {
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
-    let bytes = ask.key.len();
-    match peer.call_on(lane, call::Body::Read(ask), bytes, deadline).await? {
+    let peer = cluster
+        .peers
+        .get(&target)
+        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let bytes = request.key.len();
+    match peer.call_on(lane, call::Body::Read(request), bytes, deadline).await? {
         answer::Body::Read(answer) => Ok(answer),
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-fn copy_in(answer: ReadAnswer) -> Result<ReplicaCopy, CallError> {
-    let object = object_in(answer.object)?.with_partial(answer.partial);
-    Ok(ReplicaCopy { object, votes: !answer.no_vote })
+fn decode_copy(answer: ReadAnswer) -> Result<ReplicaCopy, CallError> {
+    let object = decode_object(answer.object)?.with_partial(answer.partial);
+    Ok(ReplicaCopy { object, counts_for_quorum: !answer.no_vote })
 }
 
 /// Decodes an object from a peer. Empty bytes mean that the peer has no copy.
-fn object_in(bytes: Bytes) -> Result<Object, CallError> {
+fn decode_object(bytes: Bytes) -> Result<Object, CallError> {
     match bytes.is_empty() {
         true => Ok(Object::default()),
-        false => Object::decode(bytes).map_err(bad_copy),
+        false => Object::decode(bytes).map_err(decode_error),
     }
 }
 
-fn bad_copy(error: DecodeError) -> CallError {
+fn decode_error(error: DecodeError) -> CallError {
     CallError::Lost(format!("sent an invalid copy: {error}"))
 }
 
 /// A replica's response to a read whose values are fetched from another replica.
-pub enum Confirmed {
+pub enum OutlineOrCopy {
     /// The full copy, which the replica sends when that costs no more than the metadata.
     Copy(ReplicaCopy),
     /// The object without its values, and whether the copy counts toward read quorums.
@@ -157,46 +161,46 @@ pub enum Confirmed {
 }
 
 /// Reads a peer's copy like [`corrupt::read_with_repair`], but lets the peer omit the values.
-pub async fn confirm(
+pub async fn read_outline(
     cluster: &Cluster,
-    on: Uid,
+    target: Uid,
     key: &Key,
     under: Option<LayoutId>,
     deadline: Instant,
-) -> Result<Confirmed, CallError> {
-    let ask = ReadCall { heal: true, outline: true, ..read_call(key, under) };
-    let answer = answer_of(cluster, (Lane::Requests, on), ask, deadline).await?;
+) -> Result<OutlineOrCopy, CallError> {
+    let request = ReadCall { heal: true, outline: true, ..read_call(key, under) };
+    let answer = send_read(cluster, (Lane::Requests, target), request, deadline).await?;
     if answer.outline.is_empty() {
-        return copy_in(answer).map(Confirmed::Copy);
+        return decode_copy(answer).map(OutlineOrCopy::Copy);
     }
-    let outline = Outline::decode(answer.outline).map_err(bad_copy)?;
-    Ok(Confirmed::Outline(outline, !answer.no_vote))
+    let outline = Outline::decode(answer.outline).map_err(decode_error)?;
+    Ok(OutlineOrCopy::Outline(outline, !answer.no_vote))
 }
 
 /// Sends an encoded object over `lane` to be merged into a peer's copy, and waits until it is
 /// durable there. For a client's write, `known` holds the coordinator's layouts, and the call fails
 /// if the peer knows of additional replicas, although the object may still be stored. It is `None`
 /// for repairs.
-pub async fn merge_on(
+pub async fn merge_remote(
     cluster: &Cluster,
-    (lane, on): (Lane, Uid),
+    (lane, target): (Lane, Uid),
     key: &Key,
     object: Bytes,
-    known: Option<Known>,
+    known: Option<KnownLayouts>,
     deadline: Instant,
 ) -> Result<(), CallError> {
-    write_on(cluster, (lane, on), key, (object, None), known, deadline).await.map(drop)
+    write_remote(cluster, (lane, target), key, (object, None), known, deadline).await.map(drop)
 }
 
 /// Merges an object into a peer's copy like [`merge_remote`]. In a last-write-wins keyspace,
 /// returns the rank of the peer's value if that is newer. If an `outline` is given, it is sent
 /// first, and the full object follows only if the peer needs it.
-pub async fn write_on(
+pub async fn write_remote(
     cluster: &Cluster,
-    (lane, on): (Lane, Uid),
+    (lane, target): (Lane, Uid),
     key: &Key,
     (object, outline): (Bytes, Option<Bytes>),
-    known: Option<Known>,
+    known: Option<KnownLayouts>,
     deadline: Instant,
 ) -> Result<Option<Rank>, CallError> {
     let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
@@ -207,14 +211,14 @@ pub async fn write_on(
     if let Some(outline) = outline {
         let bytes = outline.len();
         let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
-        let stored = stored_on(cluster, (lane, on), body, bytes, deadline).await?;
+        let stored = send_write(cluster, (lane, target), body, bytes, deadline).await?;
         if !stored.needs_object {
             return Ok(newer_rank(&stored));
         }
     }
     let bytes = object.len();
     let body = call::Body::Merge(MergeCall { object, ..merge });
-    Ok(newer_rank(&stored_on(cluster, (lane, on), body, bytes, deadline).await?))
+    Ok(newer_rank(&send_write(cluster, (lane, target), body, bytes, deadline).await?))
 }
 
 fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
@@ -223,9 +227,9 @@ fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
 
 /// Merges the objects of several keys into a peer's copies in one call. Valid only outside layout
 /// transitions. Returns the rank of the peer's newer value for each key, or 0.
-pub async fn merge_many_on(
+pub async fn merge_many_remote(
     cluster: &Cluster,
-    on: Uid,
+    target: Uid,
     keys: &[Key],
     objects: Vec<Bytes>,
     deadline: Instant,
@@ -237,7 +241,10 @@ pub async fn merge_many_on(
         objects,
         layout_id: wire_layout(Some(cluster.layout.id())),
     });
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = cluster
+        .peers
+        .get(&target)
+        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call(body, bytes, deadline).await? {
         answer::Body::MergeMany(merged) => Ok(merged.newest),
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
@@ -246,9 +253,9 @@ pub async fn merge_many_on(
 
 /// Reads a peer's copies of several keys in one call. Valid only outside layout transitions, and
 /// only if the peer counts toward read quorums. The response may cover only a prefix of `keys`.
-pub async fn read_many_on(
+pub async fn read_many_remote(
     cluster: &Cluster,
-    on: Uid,
+    target: Uid,
     keys: &[Key],
     deadline: Instant,
 ) -> Result<Vec<Object>, CallError> {
@@ -258,27 +265,30 @@ pub async fn read_many_on(
         layout_id: wire_layout(Some(cluster.layout.id())),
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = cluster
+        .peers
+        .get(&target)
+        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call(body, bytes, deadline).await? {
-        answer::Body::ReadMany(read) => read.objects.into_iter().map(object_in).collect(),
+        answer::Body::ReadMany(read) => read.objects.into_iter().map(decode_object).collect(),
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
 /// Stores an encoded object on a fallback as a hint for `primary`, and waits until it is durable.
-pub async fn hint_on(
+pub async fn store_hint_remote(
     cluster: &Cluster,
-    on: Uid,
-    home: Uid,
+    target: Uid,
+    primary: Uid,
     key: &Key,
     object: Bytes,
     deadline: Instant,
 ) -> Result<(), CallError> {
     let bytes = object.len();
     let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
-    let home_uid = home.to_bytes().to_vec().into();
+    let home_uid = primary.to_bytes().to_vec().into();
     let body = call::Body::Hint(HintCall { home_uid, keyspace, key, object });
-    stored_on(cluster, (Lane::Requests, on), body, bytes, deadline).await.map(drop)
+    send_write(cluster, (Lane::Requests, target), body, bytes, deadline).await.map(drop)
 }
 
 fn wire_layout(layout: Option<LayoutId>) -> Bytes {
@@ -286,14 +296,17 @@ fn wire_layout(layout: Option<LayoutId>) -> Bytes {
 }
 
 /// Sends a merge or hint call, and waits until the peer has made it durable.
-async fn stored_on(
+async fn send_write(
     cluster: &Cluster,
-    (lane, on): (Lane, Uid),
+    (lane, target): (Lane, Uid),
     body: call::Body,
     bytes: usize,
     deadline: Instant,
 ) -> Result<MergeAnswer, CallError> {
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = cluster
+        .peers
+        .get(&target)
+        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call_on(lane, body, bytes, deadline).await? {
         answer::Body::Merge(merged) => Ok(merged),
         answer::Body::Hint(_) => Ok(MergeAnswer::default()),
@@ -302,70 +315,70 @@ async fn stored_on(
 }
 
 /// Stores an object locally as a hint for `primary`, and waits until it is durable.
-pub async fn keep_hint_here(
+pub async fn store_hint_local(
     node: &Node,
-    home: Uid,
+    primary: Uid,
     key: &Key,
     object: Object,
 ) -> Result<(), Failure> {
-    let synced = node.store.keep_hint(home, key.clone(), object, clock::now_ms()).await;
+    let synced = node.store.store_hint(primary, key.clone(), object, clock::now_ms()).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
 /// Merges an object into the local copy, and waits until it is durable.
-pub async fn merge_here(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
-    node.leases.note_copy(key, &object);
+pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
+    node.leases.record_copy(key, &object);
     let synced = node.store.merge(key.clone(), object).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
 /// Returns the merge of all hints that this node stores for a key, across all its primary replicas.
-pub fn kept_for_homes(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
+pub fn merged_hints(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
     let held = node.store.hint_totals();
     if held.is_empty() {
         return None;
     }
     let keyspace = cluster.layout.keyspace_by_id(key.keyspace())?;
-    let parties = preference::parties(&cluster.history, keyspace.id(), key.token(), None)?;
-    let homes = parties.homes;
-    let mut joined = Object::default();
-    for home in homes.iter().filter(|home| held.contains_key(home)) {
-        if let Ok(Some(object)) = node.store.hint(*home, key) {
-            joined.merge(&object);
+    let parties = preference::replica_sets(&cluster.history, keyspace.id(), key.token(), None)?;
+    let primaries = parties.primaries;
+    let mut merged = Object::default();
+    for primary in primaries.iter().filter(|primary| held.contains_key(primary)) {
+        if let Ok(Some(object)) = node.store.hint(*primary, key) {
+            merged.merge(&object);
         }
     }
-    Some(joined).filter(|joined| !joined.clock().is_empty())
+    Some(merged).filter(|merged| !merged.clock().is_empty())
 }
 
 /// Writes an object to the key's replicas. Fails unless a write quorum of every replica set stores
 /// it.
-pub async fn hand_over(
+pub async fn write_to_replicas(
     node: &Arc<Node>,
     cluster: &Cluster,
     key: &Key,
     object: &Object,
     until: Instant,
 ) -> Result<(), String> {
-    let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
+    let parties = preference::replica_sets(&cluster.history, key.keyspace(), key.token(), None);
     let Some(parties) = parties else { return Ok(()) }; // the keyspace was dropped
     let encoded: Bytes = object.encode().into();
-    let sent = parties.homes.iter().map(|home| {
+    let sent = parties.primaries.iter().map(|primary| {
         let (key, encoded) = (key.clone(), encoded.clone());
         async move {
-            let merged = match *home == node.uid {
-                true => merge_here(node, &key, object.clone()).await.map_err(CallError::Refused),
+            let merged = match *primary == node.uid {
+                true => merge_local(node, &key, object.clone()).await.map_err(CallError::Refused),
                 false => {
-                    let lane = (Lane::Bulk, *home);
-                    merge_on(cluster, lane, &key, encoded, None, until).await
+                    let lane = (Lane::Bulk, *primary);
+                    merge_remote(cluster, lane, &key, encoded, None, until).await
                 }
             };
-            (*home, merged)
+            (*primary, merged)
         }
     });
     let stored: BTreeSet<Uid> = join_all(sent)
         .await
         .into_iter()
-        .filter_map(|(home, merged)| merged.is_ok().then_some(home))
+        .filter_map(|(primary, merged)| merged.is_ok().then_some(primary))
         .collect();
     let met = |set: &WriteSet| {
         set.members.iter().filter(|uid| stored.contains(uid)).count() >= set.needed.into()

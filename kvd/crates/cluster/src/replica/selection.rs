@@ -3,7 +3,7 @@
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::id::Uid;
-use kvd_core::quorum::route::Rank;
+use kvd_core::quorum::route::NodeRank;
 use std::time::Duration;
 
 /// Lower and upper bounds on the hedging delay, which is four times the usual latency.
@@ -11,27 +11,38 @@ const HEDGE_MIN: Duration = Duration::from_millis(4);
 const HEDGE_MAX: Duration = Duration::from_millis(200);
 
 /// Ranks a node as a request target, based on its health and recent latency.
-pub fn rank(node: &Node, cluster: &Cluster, uid: Uid, took_us: impl Fn(&Peer) -> u64) -> Rank {
+pub fn rank(
+    node: &Node,
+    cluster: &Cluster,
+    uid: Uid,
+    latency_us: impl Fn(&Peer) -> u64,
+) -> NodeRank {
     match cluster.peers.get(&uid) {
-        None if node.vote.is_given() => Rank::Here,
-        None => Rank::Spared,
-        Some(peer) if !peer.is_usable() => Rank::Away,
-        Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => Rank::Spared,
-        Some(peer) => Rank::up(took_us(peer)),
+        None if node.read_eligibility.is_eligible() => NodeRank::Local,
+        None => NodeRank::Deprioritized,
+        Some(peer) if !peer.is_usable() => NodeRank::Unreachable,
+        Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => {
+            NodeRank::Deprioritized
+        }
+        Some(peer) => NodeRank::up(latency_us(peer)),
     }
 }
 
 /// Returns the delay before a hedged request: four times the usual latency of the slowest usable
 /// node in `primaries`.
-pub fn hedge_after(cluster: &Cluster, homes: &[Uid], took_us: impl Fn(&Peer) -> u64) -> Duration {
-    let peers = homes.iter().filter_map(|uid| cluster.peers.get(uid));
-    let usual_us = peers.filter(|peer| peer.is_usable()).map(|peer| took_us(peer)).max();
+pub fn hedge_delay(
+    cluster: &Cluster,
+    primaries: &[Uid],
+    latency_us: impl Fn(&Peer) -> u64,
+) -> Duration {
+    let peers = primaries.iter().filter_map(|uid| cluster.peers.get(uid));
+    let usual_us = peers.filter(|peer| peer.is_usable()).map(|peer| latency_us(peer)).max();
     Duration::from_micros(usual_us.unwrap_or(0) * 4).clamp(HEDGE_MIN, HEDGE_MAX)
 }
 
 /// Marks nodes as late, so that other replicas are preferred until they respond, including as
 /// coordinators. That matters because a put forwarded to a frozen node cannot be retried elsewhere
 /// promptly, since the node may still apply it.
-pub fn take_long<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
-    nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.takes_long());
+pub fn mark_late<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
+    nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.mark_late());
 }

@@ -1,21 +1,21 @@
 //! Executes the gets of a batch.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX};
-use crate::response::{self, Purpose};
+use crate::response::{self, ReadPurpose};
 use crate::{get, value};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, deadline};
-use kvd_cluster::replica::selection::{hedge_after, rank, take_long};
-use kvd_cluster::replica::{many, read_many_on};
+use kvd_cluster::replica::selection::{hedge_delay, mark_late, rank};
+use kvd_cluster::replica::{many, read_many_remote};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::layout::{Keyspace, Mode};
 use kvd_core::placement::preference;
-use kvd_core::quorum::read_many::{Asks, Found, ReadMany};
-use kvd_core::quorum::route::{self, Readers};
+use kvd_core::quorum::read_many::{KeyRequests, KeyResult, ReadMany};
+use kvd_core::quorum::route::{self, BatchReaders};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -29,25 +29,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum size of a reply, unless it contains a single key. gRPC clients accept 4 MiB by default.
-const REPLY_BYTES: usize = 3 * 1024 * 1024;
+const REPLY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The latency assumed for a peer without recent reads. It is high enough to select the maximum
 /// hedging delay.
-const LONG_US: u64 = 1_000_000;
+const UNKNOWN_LATENCY_US: u64 = 1_000_000;
 
 /// A key and its index in the batch.
-type Asked = (usize, Key);
+type IndexedKey = (usize, Key);
 
 /// The index and outcome of one get.
-type Ended = (usize, GetOutcome);
+type IndexedOutcome = (usize, GetOutcome);
 
 /// A replica's response: its UID, the indexes of the requested keys, and the copies, or `None` if
 /// the call failed.
-type Told = (Uid, Vec<usize>, Option<Vec<Object>>);
+type ReplicaResponse = (Uid, Vec<usize>, Option<Vec<Object>>);
 
 /// Reads many keys of one keyspace with the same semantics as individual gets.
-struct Reader {
-    purpose: Purpose,
+struct BatchReader {
+    purpose: ReadPurpose,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     keyspace: Keyspace,
@@ -58,7 +58,7 @@ struct Reader {
 }
 
 pub(super) async fn get_all(
-    purpose: Purpose,
+    purpose: ReadPurpose,
     node: &Arc<Node>,
     mut request: GetManyRequest,
     started: Instant,
@@ -70,85 +70,97 @@ pub(super) async fn get_all(
     let keys = std::mem::take(&mut request.keys);
     let until = deadline(started, request.timeout_ms);
     let node = Arc::clone(node);
-    let reader = Reader { purpose, node, cluster, keyspace, request, quorum, started, until };
+    let reader = BatchReader { purpose, node, cluster, keyspace, request, quorum, started, until };
     Ok(reader.run(keys).await)
 }
 
-impl Reader {
+impl BatchReader {
     async fn run(&self, keys: Vec<Bytes>) -> GetManyReply {
-        let (mut ended, mut alone) = (Vec::with_capacity(keys.len()), Vec::new());
-        let (mut together, mut whom) = (Vec::with_capacity(keys.len()), Vec::new());
+        let (mut outcomes_by_index, mut individual) = (Vec::with_capacity(keys.len()), Vec::new());
+        let (mut batched, mut reader_sets) = (Vec::with_capacity(keys.len()), Vec::new());
         for (at, bytes) in keys.into_iter().enumerate() {
             match Key::new(self.keyspace.id(), bytes) {
-                Err(error) => ended.push((at, failed(*errors::of_a_read(errors::key(&error))))),
+                Err(error) => outcomes_by_index.push((
+                    at,
+                    failed_outcome(*errors::into_read_failure(errors::invalid_key(&error))),
+                )),
                 Ok(key) => match self.readers(&key) {
                     Some(readers) => {
-                        together.push((at, key));
-                        whom.push(readers);
+                        batched.push((at, key));
+                        reader_sets.push(readers);
                     }
-                    None => alone.push((at, key)),
+                    None => individual.push((at, key)),
                 },
             }
         }
-        let (found, not_plain) = self.together(together, whom).await;
-        ended.extend(found);
-        alone.extend(not_plain);
-        let alone = stream::iter(alone).map(|asked| self.alone(asked));
-        ended.extend(alone.buffer_unordered(CONCURRENCY_MAX).collect::<Vec<Ended>>().await);
-        ended.sort_by_key(|(at, _)| *at);
+        let (found, unresolved) = self.read_batched(batched, reader_sets).await;
+        outcomes_by_index.extend(found);
+        individual.extend(unresolved);
+        let individual =
+            stream::iter(individual).map(|requested| self.read_individually(requested));
+        outcomes_by_index.extend(
+            individual.buffer_unordered(CONCURRENCY_MAX).collect::<Vec<IndexedOutcome>>().await,
+        );
+        outcomes_by_index.sort_by_key(|(at, _)| *at);
         let mut bytes = 0;
-        let fits = |(place, (at, outcome)): &(usize, Ended)| {
+        let fits = |(index, (at, outcome)): &(usize, IndexedOutcome)| {
             bytes += outcome.encoded_len() + 5;
-            place == at && (bytes <= REPLY_BYTES || *at == 0)
+            index == at && (bytes <= REPLY_BYTES_MAX || *at == 0)
         };
-        let outcomes = ended.into_iter().enumerate().take_while(fits);
+        let outcomes = outcomes_by_index.into_iter().enumerate().take_while(fits);
         GetManyReply { outcomes: outcomes.map(|(_, (_, outcome))| outcome).collect() }
     }
 
     /// Returns the replicas to read for a key, or `None` if the key cannot be read as part of a
     /// batch.
-    fn readers(&self, key: &Key) -> Option<Readers> {
+    fn readers(&self, key: &Key) -> Option<BatchReaders> {
         let Self { node, cluster, .. } = self;
-        let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None)?;
+        let parties =
+            preference::replica_sets(&cluster.history, key.keyspace(), key.token(), None)?;
         // While a replica is down, fallbacks may hold hints for it.
         let may_be_elsewhere = self.keyspace.mode == Mode::Sloppy
-            && cluster.layout.members().len() > parties.homes.len()
-            && !parties.homes.iter().all(|uid| cluster.is_usable(*uid));
+            && cluster.layout.members().len() > parties.primaries.len()
+            && !parties.primaries.iter().all(|uid| cluster.is_usable(*uid));
         if !cluster.history.is_settled() || may_be_elsewhere || self.keyspace.is_linearizable() {
             return None;
         }
         let (mode, needed) = (self.keyspace.mode, self.quorum.needed);
-        let quick = |uid| rank(node, cluster, uid, Peer::read_us);
-        route::readers_of_many(&parties, mode, needed, quick)
+        let rank_of = |uid| rank(node, cluster, uid, Peer::read_us);
+        route::batch_readers(&parties, mode, needed, rank_of)
     }
 
     /// Reads many keys with batched calls to each replica. Returns the completed gets, and the keys
     /// that must be read individually because their copies differ or too few replicas responded.
-    async fn together(&self, asked: Vec<Asked>, whom: Vec<Readers>) -> (Vec<Ended>, Vec<Asked>) {
-        let (mut read, first) = ReadMany::start(whom);
-        let key = |place: &usize| asked[*place].1.clone();
-        let ask = |asks: Asks| {
-            let parts = |(on, places): (&Uid, &Vec<usize>)| {
-                let part =
-                    |places: &[usize]| self.ask(*on, places.iter().map(key).collect(), places);
-                places.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
+    async fn read_batched(
+        &self,
+        requested: Vec<IndexedKey>,
+        reader_sets: Vec<BatchReaders>,
+    ) -> (Vec<IndexedOutcome>, Vec<IndexedKey>) {
+        let (mut read, first) = ReadMany::start(reader_sets);
+        let key = |index: &usize| requested[*index].1.clone();
+        let ask = |asks: KeyRequests| {
+            let parts = |(target, indexes): (&Uid, &Vec<usize>)| {
+                let part = |indexes: &[usize]| {
+                    self.request_copies(*target, indexes.iter().map(key).collect(), indexes)
+                };
+                indexes.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
             };
             asks.iter().flat_map(parts).collect::<Vec<_>>()
         };
-        let late_after = self.late_after(asked.len());
+        let late_after = self.hedge_delay_for(requested.len());
         let mut calls = FuturesUnordered::from_iter(ask(first));
         let late = tokio::time::sleep(late_after);
         tokio::pin!(late);
-        while !read.is_over() {
+        while !read.is_finished() {
             tokio::select! {
                 biased;
-                Some((from, places, told)) = calls.next() => match told {
-                    Some(copies) => read.reply(from, &places, copies),
-                    None => read.fail(from, &places),
+                Some((from, indexes, response)) = calls.next() => match response {
+                    Some(copies) => read.reply(from, &indexes, copies),
+                    None => read.fail(from, &indexes),
                 },
                 () = &mut late => {
                     late.as_mut().reset((clock::now() + late_after).into());
-                    take_long(&self.cluster, read.waiting());
+                    mark_late(&self.cluster, read.waiting());
                     calls.extend(ask(read.hedge()));
                 }
             }
@@ -156,73 +168,83 @@ impl Reader {
         if !calls.is_empty() {
             // Keep waiting for the outstanding calls so that a silent node is detected and the next
             // batch avoids it.
-            self.node.spawn_here(async move { while calls.next().await.is_some() {} });
+            self.node.spawn_on_current(async move { while calls.next().await.is_some() {} });
         }
         let now_ms = clock::now_ms();
-        let (mut found, mut alone) = (Vec::with_capacity(asked.len()), Vec::new());
-        for ((at, key), one) in asked.into_iter().zip(read.found()) {
+        let (mut found, mut individual) = (Vec::with_capacity(requested.len()), Vec::new());
+        for ((at, key), one) in requested.into_iter().zip(read.into_results()) {
             let (object, held_by) = match one {
-                Found::Same(object, held_by) => (object, held_by),
-                Found::Later => continue, // the client will request this key again
-                Found::Alone => {
-                    alone.push((at, key));
+                KeyResult::Agreed(object, held_by) => (object, held_by),
+                KeyResult::Deferred => continue, // the client will request this key again
+                KeyResult::NeedsSingleGet => {
+                    individual.push((at, key));
                     continue;
                 }
             };
-            let outcome = match self.found(&key, &object, now_ms) {
+            let outcome = match self.build_reply(&key, &object, now_ms) {
                 Ok(found) => {
-                    self.node.stats.gets.add();
-                    self.node.stats.get_latency.add(self.started.elapsed());
+                    self.node.stats.gets.increment();
+                    self.node.stats.get_latency.record(self.started.elapsed());
                     let found = Some(get_outcome::Outcome::Found(found));
                     GetOutcome { outcome: found, held_by: held_by as u32 }
                 }
-                Err(failure) => failed(*failure),
+                Err(failure) => failed_outcome(*failure),
             };
             found.push((at, outcome));
         }
-        (found, alone)
+        (found, individual)
     }
 
     /// Returns the hedging delay, which is that of a single get scaled by the number of keys. A
     /// peer without recent reads has unknown latency, which must not cause an early hedge.
-    fn late_after(&self, keys: usize) -> Duration {
+    fn hedge_delay_for(&self, keys: usize) -> Duration {
         let usual_us = |peer: &Peer| match peer.read_us() {
-            0 => LONG_US,
+            0 => UNKNOWN_LATENCY_US,
             one_us => one_us * keys.min(CALL_KEYS_MAX) as u64,
         };
         let peers: Vec<Uid> = self.cluster.peers.keys().copied().collect();
-        hedge_after(&self.cluster, &peers, usual_us)
+        hedge_delay(&self.cluster, &peers, usual_us)
     }
 
     /// Requests the keys at `indexes` from one node. The response may cover only a prefix of them.
-    fn ask(&self, on: Uid, keys: Vec<Key>, places: &[usize]) -> BoxFuture<'static, Told> {
+    fn request_copies(
+        &self,
+        target: Uid,
+        keys: Vec<Key>,
+        indexes: &[usize],
+    ) -> BoxFuture<'static, ReplicaResponse> {
         let (node, cluster, until) =
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.until);
-        let places = places.to_vec();
+        let indexes = indexes.to_vec();
         Box::pin(async move {
-            let copies = match on == node.uid {
-                true => many::read_here(&node, keys, cluster.layout.id()).await.ok(),
-                false => read_many_on(&cluster, on, &keys, until).await.ok(),
+            let copies = match target == node.uid {
+                true => many::read_local(&node, keys, cluster.layout.id()).await.ok(),
+                false => read_many_remote(&cluster, target, &keys, until).await.ok(),
             };
-            (on, places, copies)
+            (target, indexes, copies)
         })
     }
 
-    fn found(&self, key: &Key, object: &Object, now_ms: u64) -> Result<GetReply, Failure> {
+    fn build_reply(&self, key: &Key, object: &Object, now_ms: u64) -> Result<GetReply, Failure> {
         if object.clock().is_empty() {
             return Ok(GetReply::default());
         }
         let sealer = &self.cluster.sealer;
         let visible = response::visible(key, object, now_ms);
         let sibling = |it| {
-            Ok(response::sibling((&self.node, sealer), key, it, value::prove(key, &it.record)?))
+            Ok(response::sibling(
+                (&self.node, sealer),
+                key,
+                it,
+                value::decode_verified(key, &it.record)?,
+            ))
         };
         let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
-        let context = sealer.seal_seen(key, &object.context(self.purpose.scope(now_ms)));
+        let context = sealer.seal_context(key, &object.context(self.purpose.scope(now_ms)));
         Ok(GetReply { siblings, context, ..GetReply::default() })
     }
 
-    async fn alone(&self, (at, key): Asked) -> Ended {
+    async fn read_individually(&self, (at, key): IndexedKey) -> IndexedOutcome {
         let request = GetRequest {
             keyspace: self.keyspace.name.clone(),
             key: key.bytes().clone(),
@@ -243,12 +265,12 @@ impl Reader {
                 let found = Some(get_outcome::Outcome::Found(found));
                 GetOutcome { outcome: found, held_by: held_by as u32 }
             }
-            Err(failure) => failed(*failure),
+            Err(failure) => failed_outcome(*failure),
         };
         (at, outcome)
     }
 }
 
-fn failed(failure: ErrorDetail) -> GetOutcome {
+fn failed_outcome(failure: ErrorDetail) -> GetOutcome {
     GetOutcome { outcome: Some(get_outcome::Outcome::Failed(failure)), held_by: 0 }
 }

@@ -7,7 +7,7 @@
 mod gets;
 mod puts;
 
-use crate::response::Purpose;
+use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
 use kvd_cluster::node::{Node, deadline};
 use kvd_net::errors::{self, Failure};
@@ -15,7 +15,7 @@ use proto::v1::{
     CoordinateManyAnswer, CoordinateManyCall, GetManyReply, GetManyRequest, PutOutcome, PutRequest,
     WriteReply, answer, put_outcome,
 };
-use puts::Item;
+use puts::BatchPut;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -33,12 +33,12 @@ const CONCURRENCY_MAX: usize = 64;
 const BATCHES_MAX: usize = 16;
 
 /// The batch executor of a node.
-pub struct Batches {
+pub struct BatchExecutor {
     node: Arc<Node>,
     permits: Semaphore,
 }
 
-impl Batches {
+impl BatchExecutor {
     /// Creates the executor.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node: Arc::clone(node), permits: Semaphore::new(BATCHES_MAX) })
@@ -56,7 +56,7 @@ impl Batches {
         let _permit = self.acquire(deadline(started, timeout_ms)).await?;
         let items = puts.into_iter().enumerate().map(|(index, put)| {
             let request = ClientWrite::Put(PutRequest { timeout_ms, explain: false, ..put });
-            Item { index, request, forwarded: None, started }
+            BatchPut { index, request, forwarded: None, started }
         });
         Ok(puts::put_all(&self.node, items.collect()).await)
     }
@@ -64,14 +64,17 @@ impl Batches {
     /// Coordinates puts that another node forwarded. They are not forwarded again.
     pub async fn coordinate(&self, call: CoordinateManyCall) -> Result<answer::Body, Failure> {
         check_size(call.writes.len())?;
-        let admitted = self.node.intake.admit()?;
+        let admitted = self.node.admission.admit()?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ ClientWrite::Put(_), precedence) = ClientWrite::from_call(write)? else {
-                return Err(errors::argument("a forwarded batch may contain only puts", ""));
+                return Err(errors::invalid_argument(
+                    "a forwarded batch may contain only puts",
+                    "",
+                ));
             };
             let forwarded = Some(precedence);
-            items.push(Item { index, request, forwarded, started: admitted.since });
+            items.push(BatchPut { index, request, forwarded, started: admitted.since });
         }
         let outcomes = puts::put_all(&self.node, items).await.into_iter().map(|result| {
             let outcome = match result {
@@ -91,7 +94,7 @@ impl Batches {
     ) -> Result<GetManyReply, Failure> {
         check_size(request.keys.len())?;
         let _permit = self.acquire(deadline(started, request.timeout_ms)).await?;
-        gets::get_all(Purpose::Show, &self.node, request, started).await
+        gets::get_all(ReadPurpose::Show, &self.node, request, started).await
     }
 
     async fn acquire(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
@@ -104,10 +107,12 @@ impl Batches {
 fn check_size(keys: usize) -> Result<(), Failure> {
     match keys {
         ..=KEYS_MAX => Ok(()),
-        _ => Err(errors::argument(
+        _ => Err(errors::invalid_argument(
             "the batch is too large",
-            format!("the batch has {keys} keys, but the limit is {KEYS_MAX}; split it into smaller \
-                 batches"),
+            format!(
+                "the batch has {keys} keys, but the limit is {KEYS_MAX}; split it into smaller \
+                 batches"
+            ),
         )),
     }
 }

@@ -3,8 +3,8 @@
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
 use crate::forward::Forwarder;
-use crate::replication::{self, Batched, Plan};
-use crate::response::Purpose;
+use crate::replication::{self, BatchedPutResult, WritePlan};
+use crate::response::ReadPurpose;
 use crate::write::{ClientWrite, Precedence, ValidatedWrite};
 use crate::{put, value};
 use futures_util::future::{BoxFuture, FutureExt, join_all};
@@ -12,11 +12,11 @@ use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::{Node, deadline};
 use kvd_cluster::store_errors::store_failure;
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::placement::layout::Conflicts;
+use kvd_core::placement::layout::ConflictPolicy;
 use kvd_core::quorum::route::Coordinator;
 use kvd_core::quorum::write::Write;
 use kvd_core::value::Value;
-use kvd_core::version::object::WriteRefused;
+use kvd_core::version::object::WriteRejection;
 use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -34,7 +34,7 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 const CALL_BYTES_MAX: usize = 512 * 1024;
 
 /// One put of a batch.
-pub(super) struct Item {
+pub(super) struct BatchPut {
     /// The position in the batch.
     pub(super) index: usize,
     pub(super) request: ClientWrite,
@@ -44,37 +44,37 @@ pub(super) struct Item {
 }
 
 /// The index and the result of an item.
-type Completed = (usize, Result<WriteReply, Failure>);
+type IndexedResult = (usize, Result<WriteReply, Failure>);
 
 /// The route that a put takes: a local group, a forwarded group, or an individual write.
 enum Route {
     /// This node coordinates the put as part of a group.
-    Local(Box<Plan>),
+    Local(Box<WritePlan>),
     /// The given replica coordinates the put as part of a group.
     Forward(Uid, Box<ValidatedWrite>),
     Individual,
 }
 
 /// The work that remains for an item after the work of its group.
-enum Remaining {
+enum RemainingWork {
     /// The whole write remains, and runs as a single put.
     Write,
     /// Forwarding failed, and the write is retried as a single put.
     Retry(Forwarder),
     /// The write was applied locally, and its replication may be unfinished.
-    Replication(Batched),
-    Nothing(Result<WriteReply, Failure>),
+    Replication(BatchedPutResult),
+    Done(Result<WriteReply, Failure>),
 }
 
 /// Executes the puts and returns their results in order. Puts of the same key run sequentially.
 pub(super) async fn put_all(
     node: &Arc<Node>,
-    mut items: Vec<Item>,
+    mut items: Vec<BatchPut>,
 ) -> Vec<Result<WriteReply, Failure>> {
     let mut completed = Vec::with_capacity(items.len());
     while !items.is_empty() {
         let mut keys = HashSet::new();
-        let is_first = |item: &Item| {
+        let is_first = |item: &BatchPut| {
             let put = item.request.fields();
             // The default keyspace has two names.
             let keyspace = if put.keyspace == "default" { "" } else { put.keyspace };
@@ -88,10 +88,10 @@ pub(super) async fn put_all(
     completed.into_iter().map(|(_, result)| result).collect()
 }
 
-async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<Item>) -> Vec<Vec<Completed>> {
+async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Vec<IndexedResult>> {
     read_contexts(node, &mut items).await;
-    let mut local = BTreeMap::<KeyspaceId, Vec<(Item, Plan)>>::new();
-    let mut forwarded = BTreeMap::<Uid, Vec<(Item, ValidatedWrite)>>::new();
+    let mut local = BTreeMap::<KeyspaceId, Vec<(BatchPut, WritePlan)>>::new();
+    let mut forwarded = BTreeMap::<Uid, Vec<(BatchPut, ValidatedWrite)>>::new();
     let mut individual = Vec::new();
     for mut item in items {
         item.request.ensure_request_id();
@@ -100,11 +100,11 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<Item>) -> Vec<Vec<Co
                 local.entry(plan.write.key.keyspace()).or_default().push((item, *plan));
             }
             Ok(Route::Forward(to, write)) => forwarded.entry(to).or_default().push((item, *write)),
-            Ok(Route::Individual) => individual.push((item, Remaining::Write)),
-            Err(failure) => individual.push((item, Remaining::Nothing(Err(failure)))),
+            Ok(Route::Individual) => individual.push((item, RemainingWork::Write)),
+            Err(failure) => individual.push((item, RemainingWork::Done(Err(failure)))),
         }
     }
-    let mut groups: Vec<BoxFuture<'_, Vec<(Item, Remaining)>>> = Vec::new();
+    let mut groups: Vec<BoxFuture<'_, Vec<(BatchPut, RemainingWork)>>> = Vec::new();
     for puts in local.into_values().flat_map(split) {
         groups.push(coordinate_group(node, puts).boxed());
     }
@@ -117,14 +117,14 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<Item>) -> Vec<Vec<Co
 
 /// Reads the contexts for puts that replace the current values, with one batch of gets per keyspace. A put
 /// whose read fails is left unchanged and reads its key itself. A forwarded put already has its context.
-async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
+async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     let Ok(cluster) = node.cluster() else { return };
-    let mut keyspaces = BTreeMap::<String, Vec<&mut Item>>::new();
+    let mut keyspaces = BTreeMap::<String, Vec<&mut BatchPut>>::new();
     for item in items {
         let name = item.request.fields().keyspace;
         if item.forwarded.is_none()
             && item.request.replaces_current_values()
-            && cluster.keyspace(name).is_ok_and(|it| it.conflicts == Conflicts::Siblings)
+            && cluster.keyspace(name).is_ok_and(|it| it.conflicts == ConflictPolicy::Siblings)
         {
             keyspaces.entry(name.to_owned()).or_default().push(item);
         }
@@ -138,7 +138,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
             let timeout = until.saturating_duration_since(clock::now()) / 2;
             let timeout_ms = timeout.as_millis().max(1) as u32;
             let request = GetManyRequest { keyspace: keyspace.clone(), keys, r: None, timeout_ms };
-            let reply = gets::get_all(Purpose::Replace, node, request, clock::now()).await;
+            let reply = gets::get_all(ReadPurpose::Replace, node, request, clock::now()).await;
             let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
             if outcomes.is_empty() {
                 break;
@@ -158,7 +158,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
 
 /// Chooses the route of a put. It joins a group if it needs no read and no fallback, and no layout
 /// transition is in progress.
-fn route(node: &Node, item: &Item) -> Result<Route, Failure> {
+fn route(node: &Node, item: &BatchPut) -> Result<Route, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
         || put.value_len() > VALUE_BYTES_MAX
@@ -171,31 +171,31 @@ fn route(node: &Node, item: &Item) -> Result<Route, Failure> {
     if needs_context || write.intent.needs_read() || !write.cluster.history.is_settled() {
         return Ok(Route::Individual);
     }
-    let parties = write.parties()?;
-    match write.writer(node, &parties, is_forwarded).coordinator(|uid| write.reaches(uid)) {
-        Coordinator::Here if !node.intake.is_disk_full() => {
+    let parties = write.replica_sets()?;
+    match write.writer(node, &parties, is_forwarded).coordinator(|uid| write.is_reachable(uid)) {
+        Coordinator::Local if !node.admission.is_disk_full() => {
             if let Ok((state, steps)) = Write::start(write.spec(node, &parties))
                 && !state.may_use_fallbacks()
             {
-                return Ok(Route::Local(Box::new(Plan { write, parties, state, steps })));
+                return Ok(Route::Local(Box::new(WritePlan { write, parties, state, steps })));
             }
         }
         Coordinator::Replica => {
             if let Some(&replica) = write.coordinators(node, &parties).first()
                 && let Some(peer) = write.cluster.peers.get(&replica)
-                && peer.takes_puts()
+                && peer.accepts_puts()
                 && !peer.is_draining()
             {
                 return Ok(Route::Forward(replica, Box::new(write)));
             }
         }
-        Coordinator::Here | Coordinator::Elsewhere => {}
+        Coordinator::Local | Coordinator::Reject => {}
     }
     Ok(Route::Individual)
 }
 
 /// Splits puts into non-empty groups that each fit into one call.
-fn split<T>(puts: Vec<(Item, T)>) -> Vec<Vec<(Item, T)>> {
+fn split<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
     for put in puts {
         let length = put.0.request.fields().value_len();
@@ -212,10 +212,13 @@ fn split<T>(puts: Vec<(Item, T)>) -> Vec<Vec<(Item, T)>> {
 }
 
 /// Applies puts of one keyspace in a single storage job, and replicates them.
-async fn coordinate_group(node: &Arc<Node>, puts: Vec<(Item, Plan)>) -> Vec<(Item, Remaining)> {
-    let (items, mut plans): (Vec<Item>, Vec<Plan>) = puts.into_iter().unzip();
+async fn coordinate_group(
+    node: &Arc<Node>,
+    puts: Vec<(BatchPut, WritePlan)>,
+) -> Vec<(BatchPut, RemainingWork)> {
+    let (items, mut plans): (Vec<BatchPut>, Vec<WritePlan>) = puts.into_iter().unzip();
     let mut writes = Vec::with_capacity(plans.len());
-    for Plan { write, .. } in &mut plans {
+    for WritePlan { write, .. } in &mut plans {
         let record = &mut write.intent.record;
         if let (Some(codec), Some(Value::Plain(sent))) = (write.compression, &record.value) {
             record.value = Some(value::compress(codec, sent));
@@ -223,7 +226,7 @@ async fn coordinate_group(node: &Arc<Node>, puts: Vec<(Item, Plan)>) -> Vec<(Ite
         writes.push((write.key.clone(), write.intent.clone(), Actor(clock::random_u64())));
     }
     let (mut applied, synced) = node.store.coordinate_all(writes, clock::now_ms());
-    let failed = |failure| Remaining::Nothing(Err(failure));
+    let failed = |failure| RemainingWork::Done(Err(failure));
     let applied = match tokio::time::timeout_at(plans[0].write.deadline.into(), &mut applied).await
     {
         Ok(Ok(Ok(applied))) => applied,
@@ -243,70 +246,74 @@ async fn coordinate_group(node: &Arc<Node>, puts: Vec<(Item, Plan)>) -> Vec<(Ite
                 stored_items.push(item);
                 stored.push((plan, prepared));
             }
-            Err(StoreError::Refused(WriteRefused::NeedsRead)) => {
-                remaining.push((item, Remaining::Write));
+            Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
+                remaining.push((item, RemainingWork::Write));
             }
             Err(error) => remaining.push((item, failed(store_failure(&error)))),
         }
     }
     let results = replication::replicate_batch(node, stored, replication::local_sync(synced)).await;
-    remaining.extend(stored_items.into_iter().zip(results.into_iter().map(Remaining::Replication)));
+    remaining
+        .extend(stored_items.into_iter().zip(results.into_iter().map(RemainingWork::Replication)));
     remaining
 }
 
-fn fail_all(items: Vec<Item>, failure: &Failure) -> Vec<(Item, Remaining)> {
-    items.into_iter().map(|item| (item, Remaining::Nothing(Err(failure.clone())))).collect()
+fn fail_all(items: Vec<BatchPut>, failure: &Failure) -> Vec<(BatchPut, RemainingWork)> {
+    items.into_iter().map(|item| (item, RemainingWork::Done(Err(failure.clone())))).collect()
 }
 
-async fn forward_group(replica: Uid, puts: Vec<(Item, ValidatedWrite)>) -> Vec<(Item, Remaining)> {
+async fn forward_group(
+    replica: Uid,
+    puts: Vec<(BatchPut, ValidatedWrite)>,
+) -> Vec<(BatchPut, RemainingWork)> {
     let (_, first) = &puts[0];
     let requests: Vec<_> =
         puts.iter().map(|(item, write)| (&item.request, write.precedence())).collect();
     let results = Forwarder::send_batch(&first.cluster, replica, &requests, first.deadline).await;
     let remaining = results.into_iter().map(|(forwarder, result)| match result {
-        Some(result) => Remaining::Nothing(result),
-        None => Remaining::Retry(forwarder),
+        Some(result) => RemainingWork::Done(result),
+        None => RemainingWork::Retry(forwarder),
     });
     puts.into_iter().map(|(item, _)| item).zip(remaining).collect()
 }
 
 async fn complete_group(
     node: &Arc<Node>,
-    group: BoxFuture<'_, Vec<(Item, Remaining)>>,
-) -> Vec<Completed> {
+    group: BoxFuture<'_, Vec<(BatchPut, RemainingWork)>>,
+) -> Vec<IndexedResult> {
     let items = stream::iter(group.await).map(|(item, remaining)| item.complete(node, remaining));
     items.buffer_unordered(CONCURRENCY_MAX).collect().await
 }
 
-impl Item {
+impl BatchPut {
     fn precedence(&self) -> Precedence {
         self.forwarded.unwrap_or_else(Precedence::now)
     }
 
-    async fn complete(self, node: &Arc<Node>, remaining: Remaining) -> Completed {
+    async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
         let (request, started) = (&self.request, self.started);
         let is_from_client = self.forwarded.is_none();
         let result = 'result: {
             let result = match remaining {
-                Remaining::Write => break 'result self.write_individually(node).await,
-                Remaining::Retry(forwarder) => {
+                RemainingWork::Write => break 'result self.write_individually(node).await,
+                RemainingWork::Retry(forwarder) => {
                     let result = self.write_individually(node).await;
                     let qualify = |failure| request.with_retry_details(forwarder.qualify(failure));
                     break 'result result.map_err(qualify);
                 }
-                Remaining::Replication(Batched::Unfinished(unfinished)) => {
+                RemainingWork::Replication(BatchedPutResult::Unfinished(unfinished)) => {
                     let (plan, prepared, local) = *unfinished;
                     Box::pin(replication::replicate(node, plan, prepared, local)).await
                 }
-                Remaining::Replication(Batched::Acknowledged(reply)) => Ok(reply),
-                Remaining::Nothing(result) => result,
+                RemainingWork::Replication(BatchedPutResult::Acknowledged(reply)) => Ok(reply),
+                RemainingWork::Done(result) => result,
             };
             put::finish(node, request, result, is_from_client, started).await
         };
         if !is_from_client {
             return (self.index, result);
         }
-        node.stats.puts.add();
+        node.stats.puts.increment();
         (self.index, put::record_result(node, result, started))
     }
 

@@ -1,17 +1,17 @@
 //! A client's write to a linearizable keyspace: validation, and translation into a register change.
 
-use crate::write::{ClientWrite, Fields};
+use crate::write::{ClientWrite, WriteFields};
 use crate::{ttl, value};
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node};
-use kvd_cluster::proposer::Wanted;
+use kvd_cluster::proposer::QuorumRequirement;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_core::paxos::change::{Attempt, Change, Condition, What, end_after};
+use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, encode_ttl};
 use kvd_core::paxos::{ANY_VERSION, UNWRITTEN};
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::quorum::sizes::Quorum;
-use kvd_core::version::object::{Action, Record};
+use kvd_core::version::object::{Record, WriteAction};
 use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
 use kvd_storage::record::value_checksum;
@@ -19,7 +19,7 @@ use proto::v1::OnlyIf;
 use std::time::Instant;
 
 /// Translates a write into a change of its register.
-pub(super) async fn change(
+pub(super) async fn to_change(
     (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
     write: &ClientWrite,
     key: &Key,
@@ -27,19 +27,25 @@ pub(super) async fn change(
 ) -> Result<Change, Failure> {
     let fields = write.fields();
     let request = fields.parse_request_id()?;
-    let ends_ms = || Ok::<_, Failure>(ttl::ttl_ms(keyspace, fields.ttl_ms)?.map(end_after));
+    let ends_ms = || Ok::<_, Failure>(ttl::ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
     let record = |value, ends_ms| {
         let checksum = value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
-        What::This(Record { value, request, checksum, rank: None, ends_ms })
+        Operation::Write(Record { value, request, checksum, rank: None, expires_at_ms: ends_ms })
     };
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {
-            return Err(errors::argument("a put cannot set the adds field in a linearizable keyspace", "call Add instead"));
+            return Err(errors::invalid_argument(
+                "a put cannot set the adds field in a linearizable keyspace",
+                "call Add instead",
+            ));
         }
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
             record(
-                Some(value::keep(keyspace.compression, put.value.clone(), until).await?),
+                Some(
+                    value::encode_for_storage(keyspace.compression, put.value.clone(), until)
+                        .await?,
+                ),
                 ends_ms,
             )
         }
@@ -48,9 +54,9 @@ pub(super) async fn change(
             if add.ttl_ms.is_some() {
                 node.require_feature(Feature::CounterTtl)?;
             }
-            What::More { by: add.by, ends_ms: ends_ms()? }
+            Operation::Increment { delta: add.by, ends_ms: ends_ms()? }
         }
-        ClientWrite::Touch(touch) => return Err(errors::no_touch(&touch.keyspace)),
+        ClientWrite::Touch(touch) => return Err(errors::touch_unsupported(&touch.keyspace)),
     };
     let condition = match OnlyIf::try_from(fields.only_if) {
         Ok(OnlyIf::Unspecified) if fields.context.is_empty() => Condition::None,
@@ -61,28 +67,31 @@ pub(super) async fn change(
         }
         Ok(OnlyIf::Unspecified | OnlyIf::Unchanged) => {
             let seen = cluster.sealer.open(key, fields.context);
-            let seen = seen.map_err(|error| errors::context(&error))?;
+            let seen = seen.map_err(|error| errors::invalid_context(&error))?;
             if seen.covers(ANY_VERSION) { Condition::None } else { Condition::Unchanged(seen) }
         }
         Err(_) => {
-            return Err(errors::argument("unknown write condition", "the request may come from a newer client"));
+            return Err(errors::invalid_argument(
+                "unknown write condition",
+                "the request may come from a newer client",
+            ));
         }
     };
     let attempt = if fields.retry { Attempt::Retry } else { Attempt::First };
-    Ok(Change { request, attempt, condition, what })
+    Ok(Change { request, attempt, condition, operation: what })
 }
 
 /// Returns the context that a client sends with a retry of this write. Over HTTP an empty context
 /// requires the key to be absent, so an unconditional write gets a context that matches any
 /// version.
 pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
-    let Fields { action, keyspace, key, only_if, context, .. } = write.fields();
+    let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
         let cluster = node.cluster().ok()?;
         let key = Key::new(cluster.keyspace(keyspace).ok()?.id(), key.clone()).ok()?;
-        Some(cluster.sealer.seal(&key, &Clock::of_dots([ANY_VERSION])).into())
+        Some(cluster.sealer.seal(&key, &Clock::from_dots([ANY_VERSION])).into())
     };
-    let is_unconditional = action == Action::Write && only_if == 0 && context.is_empty();
+    let is_unconditional = action == WriteAction::Write && only_if == 0 && context.is_empty();
     match is_unconditional && node.has_feature(Feature::RequestHistory) {
         true => any_version().unwrap_or_default(),
         false => context.clone(),
@@ -94,11 +103,15 @@ pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
 pub(super) fn quorum(
     keyspace: &Keyspace,
     name: &'static str,
-    asked: Option<u32>,
-) -> Result<Wanted, Failure> {
-    let quorum = Quorum::new(keyspace.n, name, asked, keyspace.w);
+    requested: Option<u32>,
+) -> Result<QuorumRequirement, Failure> {
+    let quorum = Quorum::new(keyspace.n, name, requested, keyspace.w);
     let needed = quorum.map_err(|error| errors::quorum_invalid(&error))?.needed;
-    Ok(if needed > keyspace.w { Wanted::AtLeast(needed) } else { Wanted::Majority })
+    Ok(if needed > keyspace.w {
+        QuorumRequirement::AtLeast(needed)
+    } else {
+        QuorumRequirement::Majority
+    })
 }
 
 /// Returns one context that matches every version that any of `contexts` matches. A context that is
@@ -111,17 +124,17 @@ pub fn union_of_contexts(
 ) -> Result<Bytes, Failure> {
     let cluster = node.cluster()?;
     let key = Key::new(cluster.keyspace(keyspace)?.id(), key.clone());
-    let key = key.map_err(|error| errors::key(&error))?;
+    let key = key.map_err(|error| errors::invalid_key(&error))?;
     let (mut union, mut invalid) = (Clock::new(), None);
     for context in contexts {
         match cluster.sealer.open(&key, context) {
             Ok(seen) if seen.is_empty() => union.add_dot(UNWRITTEN),
-            Ok(seen) => union.join(&seen),
+            Ok(seen) => union.merge(&seen),
             Err(error) => invalid = Some(error),
         }
     }
     match invalid.filter(|_| union.is_empty()) {
-        Some(error) => Err(errors::context(&error)),
+        Some(error) => Err(errors::invalid_context(&error)),
         None => Ok(cluster.sealer.seal(&key, &union).into()),
     }
 }

@@ -13,15 +13,15 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, deadline};
-use kvd_cluster::proposer::{Decided, Wanted, decide, turn};
-use kvd_cluster::replica::acceptor::register;
+use kvd_cluster::proposer::{Decision, QuorumRequirement, decide, lock_key};
+use kvd_cluster::replica::acceptor::decode_register;
 use kvd_cluster::replica::read_copy;
-use kvd_cluster::replica::selection::hedge_after;
+use kvd_cluster::replica::selection::hedge_delay;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::paxos::change::{Attempt, Change, Done};
+use kvd_core::paxos::change::{Attempt, Change, Outcome};
 use kvd_core::paxos::{Ballot, Lease, Register};
-use kvd_core::placement::preference::{self, Parties};
+use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::quorum::forward::Policy;
 use kvd_core::quorum::route;
 use kvd_core::value::Value;
@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Maximum size of the current value that is included in a failed precondition error.
-const TOLD_BYTES_MAX: usize = 1024;
+const ERROR_VALUE_BYTES_MAX: usize = 1024;
 
 /// Each attempt of a read gets the remaining time divided by this, which leaves time for another.
 const READ_TIMEOUT_DIVISOR: u32 = 2;
@@ -51,7 +51,7 @@ pub(crate) async fn write(
 ) -> Result<WriteReply, Failure> {
     forward_or_propose(node, request, may_forward, started).await.map_err(|failure| {
         let request_id = request.fields().request_id.clone();
-        errors::to_be_repeated(failure, change::retry_context(node, request), request_id)
+        errors::with_retry_info(failure, change::retry_context(node, request), request_id)
     })
 }
 
@@ -72,12 +72,12 @@ async fn forward_or_propose(
     if fields.strict == Some(false) {
         return Err(errors::sloppy_in_linearizable(&keyspace.name));
     }
-    let wanted = change::quorum(keyspace, "W", fields.w)?;
-    let mut change = change::change((node, &cluster, keyspace), request, &key, until).await?;
-    let parties = parties(&cluster, &key, wanted)?;
+    let required = change::quorum(keyspace, "W", fields.w)?;
+    let mut change = change::to_change((node, &cluster, keyspace), request, &key, until).await?;
+    let parties = replica_sets(&cluster, &key, required)?;
     // A delete is always admitted, so that locks can be released and space reclaimed.
     if fields.value.is_some() {
-        if node.intake.is_disk_full() && parties.homes.contains(&node.uid) {
+        if node.admission.is_disk_full() && parties.primaries.contains(&node.uid) {
             return Err(errors::disk_full(&cluster.name_of(node.uid)));
         }
         let is_full = |uid| cluster.peers.get(&uid).is_some_and(|peer| peer.is_full());
@@ -99,63 +99,72 @@ async fn forward_or_propose(
         change.attempt = change.attempt.max(Attempt::Failover);
     }
     let decided = async {
-        let mut turn = turn(node, &key, until).await?;
-        decide(node, &mut turn, &key, change, wanted, (started, until)).await
+        let mut guard = lock_key(node, &key, until).await?;
+        decide(node, &mut guard, &key, change, required, (started, until)).await
     };
     let decided = decided.await.map_err(|failure| forwarder.qualify(failure))?;
     // Without a request history the rejection is not recorded, so the forwarded attempt may still
     // be applied.
     if forwarder.is_in_doubt() && decided.done.is_refusal() && !decided.register.has_history() {
-        return Err(errors::still_held(key.bytes()));
+        return Err(errors::write_still_pending(key.bytes()));
     }
-    reply((node, &cluster), &key, decided, (wanted, fields.explain))
+    reply((node, &cluster), &key, decided, (required, fields.explain))
 }
 
 /// Returns the preferred proposer of a key, if that is another node.
-fn remote_proposer(node: &Node, cluster: &Cluster, parties: &Parties) -> Option<Uid> {
+fn remote_proposer(node: &Node, cluster: &Cluster, parties: &ReplicaSets) -> Option<Uid> {
     let peer = |uid| cluster.peers.get(&uid);
     let is_ready = |uid| match uid == node.uid {
-        true => node.vote.is_given(),
+        true => node.read_eligibility.is_eligible(),
         false => {
             peer(uid).is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
         }
     };
-    let is_full = |uid| peer(uid).map_or_else(|| node.intake.is_disk_full(), |it| it.is_full());
+    let is_full = |uid| peer(uid).map_or_else(|| node.admission.is_disk_full(), |it| it.is_full());
     route::proposer(parties, is_ready, is_full).filter(|uid| *uid != node.uid)
 }
 
-fn parties(cluster: &Cluster, key: &Key, wanted: Wanted) -> Result<Parties, Failure> {
+fn replica_sets(
+    cluster: &Cluster,
+    key: &Key,
+    required: QuorumRequirement,
+) -> Result<ReplicaSets, Failure> {
     let parties =
-        preference::parties(&cluster.history, key.keyspace(), key.token(), wanted.quorum());
+        preference::replica_sets(&cluster.history, key.keyspace(), key.token(), required.quorum());
     parties.ok_or_else(errors::layout_stale)
 }
 
 fn reply(
     (node, cluster): (&Node, &Cluster),
     key: &Key,
-    decided: Decided,
-    (wanted, explain): (Wanted, bool),
+    decided: Decision,
+    (required, explain): (QuorumRequirement, bool),
 ) -> Result<WriteReply, Failure> {
-    let Decided { register, done, holders, .. } = decided;
+    let Decision { register, done, holders, .. } = decided;
     let (name, number) = match done {
-        Done::Written(name) => (Some(name), 0),
-        Done::Added(name, sum) => (Some(name), sum),
-        Done::Read => (register.name(), 0),
-        Done::Otherwise => {
-            return Err(errors::condition_failed(key.bytes(), current(cluster, key, &register)?));
+        Outcome::Written(name) => (Some(name), 0),
+        Outcome::Added(name, sum) => (Some(name), sum),
+        Outcome::Read => (register.version(), 0),
+        Outcome::ConditionFailed => {
+            return Err(errors::condition_failed(
+                key.bytes(),
+                current_value(cluster, key, &register)?,
+            ));
         }
-        Done::NoNumber => return Err(errors::not_a_number(key.bytes())),
-        Done::Forgotten => return Err(errors::forgotten(key.bytes())),
-        Done::Fenced => return Err(errors::fenced(key.bytes())),
+        Outcome::NotANumber => return Err(errors::not_a_number(key.bytes())),
+        Outcome::Evicted => return Err(errors::request_history_expired(key.bytes())),
+        Outcome::Fenced => return Err(errors::fenced(key.bytes())),
     };
-    let context = if name == register.name() { register.context() } else { Clock::of_dots(name) };
+    let context =
+        if name == register.version() { register.context() } else { Clock::from_dots(name) };
     // The write is decided, so a concurrent layout change must not turn it into an error.
-    let quorum = parties(cluster, key, wanted).map(|parties| quorum(&parties, cluster, &holders));
+    let quorum =
+        replica_sets(cluster, key, required).map(|parties| quorum(&parties, cluster, &holders));
     let quorum = quorum.unwrap_or_default();
     Ok(WriteReply {
         context: seal(cluster, key, &context),
         dot: name.map(super::wire_dot),
-        replicas: explanation(&quorum, replica_answer::Verdict::Acked, explain),
+        replicas: replica_statuses(&quorum, replica_answer::Verdict::Acked, explain),
         quorum: Some(quorum),
         siblings: register.value().is_some().into(),
         coordinator: cluster.name_of(node.uid),
@@ -165,10 +174,10 @@ fn reply(
     })
 }
 
-fn quorum(parties: &Parties, cluster: &Cluster, holders: &[Uid]) -> Quorum {
-    let missing = parties.homes.iter().filter(|uid| !holders.contains(uid));
+fn quorum(parties: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) -> Quorum {
+    let missing = parties.primaries.iter().filter(|uid| !holders.contains(uid));
     Quorum {
-        n: parties.homes.len() as u32,
+        n: parties.primaries.len() as u32,
         needed: parties.write[0].needed.into(),
         replied: cluster.names_of(holders),
         missing: cluster.names_of(missing),
@@ -178,7 +187,7 @@ fn quorum(parties: &Parties, cluster: &Cluster, holders: &[Uid]) -> Quorum {
 
 /// Returns the status of each replica, if the client requested it. `verdict` describes those in the
 /// quorum.
-fn explanation(
+fn replica_statuses(
     quorum: &Quorum,
     verdict: replica_answer::Verdict,
     explain: bool,
@@ -199,7 +208,7 @@ fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
 
 /// Builds the client's view of a register's value. The caller fills in the value bytes.
 pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
-    let (record, name) = (register.value()?, register.name()?);
+    let (record, name) = (register.value()?, register.version()?);
     let written_at_ms = name.counter.ms();
     Some(Sibling {
         value: Bytes::new(),
@@ -216,12 +225,18 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
 }
 
 /// Returns the current value, for the error of a write whose precondition failed.
-fn current(cluster: &Cluster, key: &Key, register: &Register) -> Result<Option<Sibling>, Failure> {
-    let Some(mut there) = sibling(cluster, key, register) else { return Ok(None) };
-    if let Some(record) = register.value().filter(|_| there.size <= TOLD_BYTES_MAX as u64) {
-        there.value = value::prove(key, record)?;
+fn current_value(
+    cluster: &Cluster,
+    key: &Key,
+    register: &Register,
+) -> Result<Option<Sibling>, Failure> {
+    let Some(mut sibling_value) = sibling(cluster, key, register) else { return Ok(None) };
+    if let Some(record) =
+        register.value().filter(|_| sibling_value.size <= ERROR_VALUE_BYTES_MAX as u64)
+    {
+        sibling_value.value = value::decode_verified(key, record)?;
     }
-    Ok(Some(there))
+    Ok(Some(sibling_value))
 }
 
 /// Performs a linearizable get, which returns the key's value at some instant during the request.
@@ -233,35 +248,35 @@ pub async fn get(
     let until = deadline(started, request.timeout_ms);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
-    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
-    let wanted = change::quorum(keyspace, "R", request.r)?;
-    let (register, holders) = read(node, &cluster, (&key, wanted), (started, until)).await?;
+    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
+    let required = change::quorum(keyspace, "R", request.r)?;
+    let (register, holders) = read(node, &cluster, (&key, required), (started, until)).await?;
     let mut siblings = Vec::from_iter(sibling(&cluster, &key, &register));
     if let (Some(shown), Some(record), false) =
         (siblings.first_mut(), register.value(), request.without_values)
     {
-        let values = value::show(&key, vec![record.clone()], until).await?;
+        let values = value::decode_all(&key, vec![record.clone()], until).await?;
         shown.value = values.into_iter().next().unwrap_or_default();
     }
-    let quorum = quorum(&parties(&cluster, &key, wanted)?, &cluster, &holders);
+    let quorum = quorum(&replica_sets(&cluster, &key, required)?, &cluster, &holders);
     Ok(GetReply {
         siblings,
         // Never empty: a write without a context is unconditional.
         context: seal(&cluster, &key, &register.context()),
-        replicas: explanation(&quorum, replica_answer::Verdict::Match, request.explain),
+        replicas: replica_statuses(&quorum, replica_answer::Verdict::Match, request.explain),
         quorum: Some(quorum),
         coordinator: cluster.name_of(node.uid),
     })
 }
 
 /// Returns the decided state of a key, for a scan.
-pub(super) async fn decided(
+pub(super) async fn read_decided(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
     key: &Key,
     times: (Instant, Instant),
 ) -> Result<Register, Failure> {
-    Ok(read(node, cluster, (key, Wanted::Majority), times).await?.0)
+    Ok(read(node, cluster, (key, QuorumRequirement::Majority), times).await?.0)
 }
 
 /// Reads the decided state of a key. If a majority already agrees, no Paxos round or write is
@@ -269,78 +284,78 @@ pub(super) async fn decided(
 async fn read(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
-    (key, wanted): (&Key, Wanted),
+    (key, required): (&Key, QuorumRequirement),
     (started, until): (Instant, Instant),
 ) -> Result<(Register, Vec<Uid>), Failure> {
-    if let Some(found) = agreed(node, cluster, (key, wanted), until).await {
+    if let Some(found) = read_if_quorum_agrees(node, cluster, (key, required), until).await {
         return Ok(found);
     }
-    if wanted.quorum().is_none()
-        && let Ok(parties) = parties(cluster, key, wanted)
+    if required.quorum().is_none()
+        && let Ok(parties) = replica_sets(cluster, key, required)
         && let Some(on) = remote_proposer(node, cluster, &parties)
         && let Some(peer) = cluster.peers.get(&on)
     {
-        let patience = until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
+        let time_limit = until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
         let (keyspace, bytes) = (key.keyspace().0, key.bytes().clone());
         let ask = DecideCall { keyspace, key: bytes, settle: true, ..DecideCall::default() };
-        let answer = peer.call(call::Body::Decide(ask), 0, clock::now() + patience).await;
+        let answer = peer.call(call::Body::Decide(ask), 0, clock::now() + time_limit).await;
         if let Ok(answer::Body::Decide(DecideAnswer { object, .. })) = answer {
-            return Ok((register(object)?, vec![on]));
+            return Ok((decode_register(object)?, vec![on]));
         }
     }
-    let mut turn = turn(node, key, until).await.map_err(errors::of_a_read)?;
-    let decided = decide(node, &mut turn, key, Change::read(), wanted, (started, until)).await?;
+    let mut guard = lock_key(node, key, until).await.map_err(errors::into_read_failure)?;
+    let decided = decide(node, &mut guard, key, Change::read(), required, (started, until)).await?;
     Ok((decided.register, decided.holders))
 }
 
 /// Returns the state on which a quorum agrees, or `None` if there is none or a layout transition is
 /// in progress. Only a quorum is read at first. The other replicas are read if one disagrees, fails
 /// or is slow.
-async fn agreed(
+async fn read_if_quorum_agrees(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
-    (key, wanted): (&Key, Wanted),
+    (key, required): (&Key, QuorumRequirement),
     until: Instant,
 ) -> Option<(Register, Vec<Uid>)> {
-    let parties = parties(cluster, key, wanted).ok()?;
+    let parties = replica_sets(cluster, key, required).ok()?;
     if !cluster.history.is_settled() {
         return None;
     }
     let rank =
         |uid: &Uid| kvd_cluster::replica::selection::rank(node, cluster, *uid, Peer::read_us);
-    let mut whom = parties.read.clone();
-    whom.sort_by_cached_key(rank);
+    let mut targets = parties.read.clone();
+    targets.sort_by_cached_key(rank);
     let needed = usize::from(parties.write[0].needed);
-    let mut later = whom.split_off(needed.min(whom.len()));
-    let under = Some(parties.under);
-    let patience =
+    let mut later = targets.split_off(needed.min(targets.len()));
+    let under = Some(parties.read_layout);
+    let time_limit =
         clock::now() + until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
     let ask = |on: Uid| async move {
-        let copy = read_copy(node, cluster, (Lane::Requests, on), key, under, patience).await;
-        (on, copy.ok().filter(|copy| copy.votes))
+        let copy = read_copy(node, cluster, (Lane::Requests, on), key, under, time_limit).await;
+        (on, copy.ok().filter(|copy| copy.counts_for_quorum))
     };
-    let hedge = tokio::time::sleep(hedge_after(cluster, &whom, Peer::read_us));
+    let hedge = tokio::time::sleep(hedge_delay(cluster, &targets, Peer::read_us));
     tokio::pin!(hedge);
-    let mut answers: FuturesUnordered<_> = whom.into_iter().map(ask).collect();
+    let mut responses: FuturesUnordered<_> = targets.into_iter().map(ask).collect();
     let mut found: BTreeMap<Ballot, (Register, Vec<Uid>)> = BTreeMap::new();
     loop {
         tokio::select! {
             biased;
-            answered = answers.next() => {
-                let (from, copy) = answered?;
+            response = responses.next() => {
+                let (from, copy) = response?;
                 if let Some(copy) = copy {
-                    let register = Register::of(copy.object);
-                    let same = found.entry(register.taken()).or_insert((register, Vec::new()));
+                    let register = Register::from_object(copy.object);
+                    let same = found.entry(register.accepted_ballot()).or_insert((register, Vec::new()));
                     same.1.push(from);
                     if same.1.len() >= needed {
                         return Some(same.clone());
                     }
                 }
-                if answers.is_empty() {
-                    answers.extend(later.drain(..).map(ask));
+                if responses.is_empty() {
+                    responses.extend(later.drain(..).map(ask));
                 }
             }
-            () = &mut hedge, if !later.is_empty() => answers.extend(later.drain(..).map(ask)),
+            () = &mut hedge, if !later.is_empty() => responses.extend(later.drain(..).map(ask)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The time budget of a scan, after which it returns a partial page with a cursor.
 
-use super::page::{PageBuilder, Responses};
+use super::page::{PageBuilder, ResponseSummary};
 use kvd_runtime::clock;
 use std::time::Instant;
 
@@ -31,10 +31,10 @@ impl Budget {
 
     /// Runs one round in overtime, when replicas get little time to respond. A round that fails or misses
     /// its quorum is discarded, and the next page repeats it with a full deadline.
-    pub(super) async fn overtime<T, E>(
+    pub(super) async fn run_in_overtime<T, E>(
         self,
-        round: impl Future<Output = Result<(T, Responses), E>>,
-    ) -> Option<(T, Responses)> {
+        round: impl Future<Output = Result<(T, ResponseSummary), E>>,
+    ) -> Option<(T, ResponseSummary)> {
         let outcome = tokio::time::timeout_at(self.end.into(), round).await;
         outcome.ok()?.ok().filter(|(_, responses)| responses.complete)
     }

@@ -5,7 +5,7 @@ use crate::get;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
-use kvd_core::quorum::scan::{Joined, Page};
+use kvd_core::quorum::scan::{MergedPage, Page};
 use kvd_core::version::object::Object;
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// The maximum number of concurrent gets for one page.
-const READ_AT_ONCE: usize = 16;
+const CONCURRENT_GETS_MAX: usize = 16;
 
 /// Returns the page with every divergent key replaced by the result of a get.
 pub(super) async fn resolve(
     node: &Arc<Node>,
     keyspace: &str,
-    joined: Joined,
+    joined: MergedPage,
     deadline: Instant,
 ) -> Result<Page, Failure> {
-    let Joined { mut page, unlike } = joined;
+    let MergedPage { mut page, divergent: unlike } = joined;
     let read = |key: Bytes| async move {
         let left = deadline.saturating_duration_since(clock::now());
         let request = GetRequest {
@@ -33,17 +33,18 @@ pub(super) async fn resolve(
             timeout_ms: (left.as_millis() as u32).max(1),
             ..GetRequest::default()
         };
-        let object = get::joined(node, &request, clock::now()).await?;
+        let object = get::read_merged(node, &request, clock::now()).await?;
         Ok::<_, Failure>((key, object))
     };
-    let mut reads = stream::iter(unlike.into_iter().map(read)).buffer_unordered(READ_AT_ONCE);
-    let mut settled: BTreeMap<Bytes, Object> = BTreeMap::new();
+    let mut reads =
+        stream::iter(unlike.into_iter().map(read)).buffer_unordered(CONCURRENT_GETS_MAX);
+    let mut resolved: BTreeMap<Bytes, Object> = BTreeMap::new();
     while let Some(read) = reads.next().await {
-        settled.extend([read?]);
+        resolved.extend([read?]);
     }
     for (key, object) in &mut page.entries {
-        if let Some(settled) = settled.remove(key) {
-            *object = settled;
+        if let Some(resolved) = resolved.remove(key) {
+            *object = resolved;
         }
     }
     Ok(page)

@@ -6,17 +6,17 @@ mod page;
 mod replica;
 mod scanner;
 
-pub use replica::scan_here;
+pub use replica::handle_scan_call;
 
 use super::value;
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node, deadline};
 use kvd_core::key::{Key, group};
 use kvd_core::placement::layout::Keyspace;
-use kvd_core::quorum::scan::{Order, Place, Range};
+use kvd_core::quorum::scan::{Order, Range, ScanPosition};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use page::{PageBuilder, Responses};
+use page::{PageBuilder, ResponseSummary};
 use proto::token::Token;
 use proto::v1::{ScanReply, ScanRequest};
 use replica::Selection;
@@ -31,29 +31,30 @@ const LIMIT_MAX: u32 = 1024;
 
 /// Approximate memory needed to build one page: the replica responses, the merged keys and the
 /// reply.
-const MAKING_BYTES: usize = 16 * 1024 * 1024;
+const PAGE_BUILD_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum number of pages built concurrently. Further scans wait.
-const MAKING_MAX: usize = 16;
+const PAGE_BUILDS_MAX: usize = 16;
 
 /// Maximum number of concurrent page reads from the local store, for local and remote coordinators
 /// together.
-const READING_MAX: usize = 32;
+const LOCAL_READS_MAX: usize = 32;
 
 /// The scan executor of a node.
-pub struct Scans {
+pub struct ScanExecutor {
     node: Arc<Node>,
-    making: Semaphore,
-    reading: Semaphore,
+    build_permits: Semaphore,
+    read_permits: Semaphore,
 }
 
-impl Scans {
+impl ScanExecutor {
     /// Creates the executor. `client_bytes` is the node's client memory budget, which limits
     /// concurrency.
     pub fn new(node: &Arc<Node>, client_bytes: usize) -> Arc<Self> {
-        let at_once = (client_bytes / MAKING_BYTES).clamp(1, MAKING_MAX);
-        let (making, reading) = (Semaphore::new(at_once), Semaphore::new(READING_MAX));
-        Arc::new(Self { node: Arc::clone(node), making, reading })
+        let concurrency = (client_bytes / PAGE_BUILD_BYTES).clamp(1, PAGE_BUILDS_MAX);
+        let (build_permits, read_permits) =
+            (Semaphore::new(concurrency), Semaphore::new(LOCAL_READS_MAX));
+        Arc::new(Self { node: Arc::clone(node), build_permits, read_permits })
     }
 
     /// Returns one page, starting at the request's cursor. `started` is the time at which the
@@ -63,7 +64,7 @@ impl Scans {
         request: ScanRequest,
         started: Instant,
     ) -> Result<ScanReply, Failure> {
-        let outcome = scan_page(self, request, started).await.map_err(errors::of_a_read);
+        let outcome = scan_page(self, request, started).await.map_err(errors::into_read_failure);
         if let Err(failure) = &outcome {
             self.node.stats.count_failure(failure);
         }
@@ -72,14 +73,14 @@ impl Scans {
 }
 
 async fn scan_page(
-    scans: &Arc<Scans>,
+    scans: &Arc<ScanExecutor>,
     request: ScanRequest,
     started: Instant,
 ) -> Result<ScanReply, Failure> {
     let deadline = deadline(started, request.timeout_ms);
     let half = started + deadline.saturating_duration_since(started) / 2;
-    let turn = tokio::time::timeout_at(half.into(), scans.making.acquire()).await;
-    let _turn = turn.map_err(|_| errors::overloaded("too many scans are queued"))?;
+    let permit = tokio::time::timeout_at(half.into(), scans.build_permits.acquire()).await;
+    let _permit = permit.map_err(|_| errors::overloaded("too many scans are queued"))?;
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
@@ -114,14 +115,14 @@ async fn scan_page(
         deadline,
         require_complete: request.require_complete,
         page,
-        responses: Responses::default(),
+        responses: ResponseSummary::default(),
         empty_ranges: BTreeMap::new(),
     };
     let next = scanner.run().await?;
     let Scanner { cluster, keyspace, page, responses, .. } = scanner;
     let bytes = page.bytes;
     let reply = move || page.reply((&node, &cluster, &keyspace), &responses, next);
-    value::within(deadline, bytes, reply).await?
+    value::run_or_offload(deadline, bytes, reply).await?
 }
 
 /// Returns the first and last token of one partition, or of the whole ring if none is specified.
@@ -131,7 +132,7 @@ fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), F
     match only {
         Some(partition) if partition > last => {
             let why = format!("partition {partition} is outside the valid range 0 to {last}");
-            Err(errors::argument("the partition does not exist", why))
+            Err(errors::invalid_argument("the partition does not exist", why))
         }
         Some(partition) => Ok(Token::range(partition, bits)),
         None => Ok((Token(0), Token(u128::MAX))),
@@ -143,37 +144,41 @@ fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), F
 fn group_range(
     keyspace: &Keyspace,
     request: &ScanRequest,
-    cursor: Option<&Place>,
+    cursor: Option<&ScanPosition>,
 ) -> Result<Option<(Token, Range)>, Failure> {
     let order = if request.reverse { Order::Descending } else { Order::Ascending };
     let ends = (&request.from[..], &request.to[..]);
-    let Some(range) = Range::of(keyspace.id(), &request.prefix, ends, order) else {
+    let Some(range) = Range::from_prefix(keyspace.id(), &request.prefix, ends, order) else {
         return match (request.reverse, ends) {
             (false, ([], [])) => Ok(None),
-            _ => Err(errors::no_order(keyspace)),
+            _ => Err(errors::keys_not_ordered(keyspace)),
         };
     };
-    let of_group = group(keyspace.id(), &request.prefix).map(Bytes::copy_from_slice);
-    let place = Key::new(keyspace.id(), of_group.unwrap_or_default());
-    let place = place.map_err(|error| errors::key(&error))?;
+    let group_name = group(keyspace.id(), &request.prefix).map(Bytes::copy_from_slice);
+    let group_key = Key::new(keyspace.id(), group_name.unwrap_or_default());
+    let group_key = group_key.map_err(|error| errors::invalid_key(&error))?;
     let range = match cursor {
-        Some((token, key)) if *token == place.token() => range.after(key),
+        Some((token, key)) if *token == group_key.token() => range.after(key),
         Some(_) => {
-            return Err(errors::argument("invalid scan cursor", "the cursor belongs to a different key group"));
+            return Err(errors::invalid_argument(
+                "invalid scan cursor",
+                "the cursor belongs to a different key group",
+            ));
         }
         None => range,
     };
-    Ok(Some((place.token(), range)))
+    Ok(Some((group_key.token(), range)))
 }
 
-fn parse_cursor(cursor: &Bytes) -> Result<Option<Place>, Failure> {
+fn parse_cursor(cursor: &Bytes) -> Result<Option<ScanPosition>, Failure> {
     if cursor.is_empty() {
         return Ok(None);
     }
     match cursor.first_chunk::<16>() {
         Some(token) => Ok(Some((Token(u128::from_be_bytes(*token)), cursor.slice(16..)))),
-        None => {
-            Err(errors::argument("invalid scan cursor", "the cursor was not returned by a scan"))
-        }
+        None => Err(errors::invalid_argument(
+            "invalid scan cursor",
+            "the cursor was not returned by a scan",
+        )),
     }
 }

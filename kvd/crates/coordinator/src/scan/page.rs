@@ -8,8 +8,8 @@ use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::{Key, token};
 use kvd_core::paxos::Register;
 use kvd_core::placement::layout::Keyspace;
-use kvd_core::quorum::scan::{Place, fetch_limit};
-use kvd_core::version::object::{Object, Scope};
+use kvd_core::quorum::scan::{ScanPosition, fetch_limit};
+use kvd_core::version::object::{ContextScope, Object};
 use kvd_net::errors::Failure;
 use prost::Message;
 use proto::v1::{ScanItem, ScanReply};
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 /// Maximum encoded size of a page, unless it contains a single record. gRPC clients accept 4 MiB by
 /// default.
-const PAGE_BYTES: usize = 3 * 1024 * 1024;
+const PAGE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The encoding overhead of an item in a page: its tag and its length.
 const ITEM_HEAD_BYTES: usize = 6;
@@ -38,19 +38,19 @@ pub(super) struct PageBuilder {
 }
 
 /// The completeness of the replica responses for a page.
-pub(super) struct Responses {
+pub(super) struct ResponseSummary {
     /// The replicas that failed, with their errors.
     pub(super) missing: BTreeMap<Uid, String>,
     pub(super) complete: bool,
 }
 
-impl Default for Responses {
+impl Default for ResponseSummary {
     fn default() -> Self {
         Self { missing: BTreeMap::new(), complete: true }
     }
 }
 
-impl Responses {
+impl ResponseSummary {
     /// Adds the outcome of another round.
     pub(super) fn add(&mut self, round: Self) {
         self.missing.extend(round.missing);
@@ -66,72 +66,74 @@ impl Responses {
 
 impl PageBuilder {
     /// Returns the number of keys that still fit in the page.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn remaining_capacity(&self) -> usize {
         self.limit - self.keys.len()
     }
 
     /// Returns the number of records to request from each replica in the next round.
     pub(super) fn fetch_limit(&self) -> u32 {
-        fetch_limit(self.room(), self.skipped).min(LIMIT_MAX as usize) as u32
+        fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
     /// Adds the entries that have live values. If the page fills up before all are added, returns
     /// the position at which it ends. This can happen because values may be much larger once
     /// decompressed.
-    pub(super) fn keep(&mut self, entries: Vec<(Bytes, Object)>) -> Option<Place> {
+    pub(super) fn add_entries(&mut self, entries: Vec<(Bytes, Object)>) -> Option<ScanPosition> {
         for (key, object) in entries {
             if !object.has_value(self.now_ms) {
                 self.skipped += 1;
                 continue;
             }
-            let shown = if self.without_values { 0 } else { object.shown_len() };
+            let shown = if self.without_values { 0 } else { object.uncompressed_len() };
             let bytes = self.bytes + key.len() + shown;
-            if self.keys.len() >= self.limit || (bytes > PAGE_BYTES && !self.keys.is_empty()) {
+            if self.keys.len() >= self.limit || (bytes > PAGE_BYTES_MAX && !self.keys.is_empty()) {
                 self.is_full = true;
-                return Some(self.place_before(&key, self.keys.last().map(|(last, _)| last)));
+                return Some(self.position_before(&key, self.keys.last().map(|(last, _)| last)));
             }
             self.bytes = bytes;
             self.keys.push((key, object));
         }
-        self.is_full = self.keys.len() >= self.limit || self.bytes >= PAGE_BYTES;
+        self.is_full = self.keys.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX;
         None
     }
 
     /// Returns a scan position before `key` but after `last`. The two keys may have the same token.
-    fn place_before(&self, key: &Bytes, last: Option<&Bytes>) -> Place {
+    fn position_before(&self, key: &Bytes, last: Option<&Bytes>) -> ScanPosition {
         let last = last.map(|last| (token(self.keyspace, last), last.clone()));
-        last.into_iter().fold((token(self.keyspace, key), Bytes::new()), Place::max)
+        last.into_iter().fold((token(self.keyspace, key), Bytes::new()), ScanPosition::max)
     }
 
     /// Builds the reply, including the cursor for the next page.
     pub(super) fn reply(
         mut self,
         (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
-        responses: &Responses,
-        next: Option<Place>,
+        responses: &ResponseSummary,
+        next: Option<ScanPosition>,
     ) -> Result<ScanReply, Failure> {
         let keys = std::mem::take(&mut self.keys);
         let item = |(bytes, object): (Bytes, Object)| {
             let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // skip an invalid key from a peer
             if keyspace.is_linearizable() {
-                return self.register(cluster, &key, Register::of(object)).transpose();
+                return self
+                    .register_item(cluster, &key, Register::from_object(object))
+                    .transpose();
             }
             let visible = response::visible(&key, &object, self.now_ms);
             let siblings = visible.iter().map(|it| {
                 let value = match self.without_values {
                     true => Bytes::new(),
-                    false => value::prove(&key, &it.record)?,
+                    false => value::decode_verified(&key, &it.record)?,
                 };
                 Ok(response::sibling((node, &cluster.sealer), &key, it, value))
             });
             let siblings = siblings.collect::<Result<_, Failure>>();
-            let context = object.context(Scope::VisibleAt(self.now_ms));
-            let context = cluster.sealer.seal_seen(&key, &context);
+            let context = object.context(ContextScope::VisibleAt(self.now_ms));
+            let context = cluster.sealer.seal_context(&key, &context);
             Some(siblings.map(|siblings| ScanItem { key: bytes, siblings, context }))
         };
         let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;
-        let (items, cut) = self.fitting(items);
-        let cursor = |(token, key): Place| [&token.to_bytes()[..], &key[..]].concat().into();
+        let (items, cut) = self.truncate_to_fit(items);
+        let cursor = |(token, key): ScanPosition| [&token.to_bytes()[..], &key[..]].concat().into();
         let mut missing = cluster.names_of(responses.missing.keys());
         missing.sort(); // UID order is random, so sort by name
         Ok(ScanReply {
@@ -142,15 +144,15 @@ impl PageBuilder {
         })
     }
 
-    fn register(
+    fn register_item(
         &self,
         cluster: &Cluster,
         key: &Key,
-        there: Register,
+        state: Register,
     ) -> Result<Option<ScanItem>, Failure> {
-        let Some(mut sibling) = register::sibling(cluster, key, &there) else { return Ok(None) };
-        if let Some(record) = there.value().filter(|_| !self.without_values) {
-            sibling.value = value::prove(key, record)?;
+        let Some(mut sibling) = register::sibling(cluster, key, &state) else { return Ok(None) };
+        if let Some(record) = state.value().filter(|_| !self.without_values) {
+            sibling.value = value::decode_verified(key, record)?;
         }
         let (key, context) = (key.bytes().clone(), sibling.context.clone());
         Ok(Some(ScanItem { key, siblings: vec![sibling], context }))
@@ -158,15 +160,15 @@ impl PageBuilder {
 
     /// Truncates `items` to the encoded page size, keeping at least one. Returns the remaining
     /// items, and the position of the cut if any were dropped.
-    fn fitting(&self, mut items: Vec<ScanItem>) -> (Vec<ScanItem>, Option<Place>) {
+    fn truncate_to_fit(&self, mut items: Vec<ScanItem>) -> (Vec<ScanItem>, Option<ScanPosition>) {
         let mut bytes = 0;
         let fits = |item: &&ScanItem| {
             bytes += item.encoded_len() + ITEM_HEAD_BYTES;
-            bytes <= PAGE_BYTES
+            bytes <= PAGE_BYTES_MAX
         };
         let count = items.iter().take_while(fits).count().max(1);
         let last = items.get(count - 1).map(|last| &last.key);
-        let cut = items.get(count).map(|next| self.place_before(&next.key, last));
+        let cut = items.get(count).map(|next| self.position_before(&next.key, last));
         items.truncate(count);
         (items, cut)
     }

@@ -1,6 +1,6 @@
 //! Reads a page of one replica's records, locally or from a peer.
 
-use super::{LIMIT_MAX, Scans};
+use super::{LIMIT_MAX, ScanExecutor};
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
@@ -10,8 +10,8 @@ use kvd_cluster::store_errors::store_failure;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::history::Coverage;
-use kvd_core::quorum::pages::Copied;
-use kvd_core::quorum::scan::{Order, Page, Place, Range};
+use kvd_core::quorum::pages::PageEntry;
+use kvd_core::quorum::scan::{Order, Page, Range, ScanPosition};
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time limit for repairing the corrupt records in a page before it is returned.
-const HEAL_PATIENCE: Duration = Duration::from_millis(500);
+const REPAIR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request for the records after a position, up to and including a token.
 #[derive(Clone, Debug)]
 pub(super) struct PageRequest {
     pub(super) keyspace: KeyspaceId,
-    pub(super) from: Place,
+    pub(super) from: ScanPosition,
     pub(super) to: Token,
     pub(super) selection: Selection,
     /// Whether to omit the values, because another replica sends them.
@@ -47,7 +47,7 @@ pub(super) enum Selection {
 
 /// A page of records. If the page reaches the end of the requested range, this also holds the token
 /// through which the replica has no further records.
-pub(super) type PageResponse = (Page<Copied>, Option<Token>);
+pub(super) type PageResponse = (Page<PageEntry>, Option<Token>);
 
 impl PageRequest {
     fn to_wire(&self, under: LayoutId) -> ScanCall {
@@ -72,34 +72,44 @@ impl PageRequest {
         }
     }
 
-    fn from_wire(ask: ScanCall) -> Result<Self, Failure> {
+    fn from_wire(wire_call: ScanCall) -> Result<Self, Failure> {
         let token = |bytes: &[u8]| bytes.try_into().map(|b| Token(u128::from_be_bytes(b)));
-        let (Ok(from), Ok(to)) = (token(&ask.from_token), token(&ask.to_token)) else {
-            return Err(errors::argument("invalid scan request", "a token must be 16 bytes"));
+        let (Ok(from), Ok(to)) = (token(&wire_call.from_token), token(&wire_call.to_token)) else {
+            return Err(errors::invalid_argument(
+                "invalid scan request",
+                "a token must be 16 bytes",
+            ));
         };
-        let selection = match ask.group {
-            None => Selection::Prefix(ask.prefix),
+        let selection = match wire_call.group {
+            None => Selection::Prefix(wire_call.prefix),
             Some(KeyRange { low, high, reverse }) => {
                 let order = if reverse { Order::Descending } else { Order::Ascending };
                 Selection::Group(Range { low, high, order })
             }
         };
-        let (keyspace, from) = (KeyspaceId(ask.keyspace), (from, ask.after_key));
-        Ok(Self { keyspace, from, to, selection, outlines: ask.outline, limit: ask.limit })
+        let (keyspace, from) = (KeyspaceId(wire_call.keyspace), (from, wire_call.after_key));
+        Ok(Self {
+            keyspace,
+            from,
+            to,
+            selection,
+            outlines: wire_call.outline,
+            limit: wire_call.limit,
+        })
     }
 }
 
 /// Handles a peer's request for a page of this node's copies.
-pub async fn scan_here(
-    scans: &Arc<Scans>,
+pub async fn handle_scan_call(
+    scans: &Arc<ScanExecutor>,
     sender: Uid,
-    ask: ScanCall,
+    wire_call: ScanCall,
 ) -> Result<ScanAnswer, Failure> {
     let node = &scans.node;
-    let under = layout_id(&ask.layout_id);
-    let request = PageRequest::from_wire(ask)?;
+    let under = layout_id(&wire_call.layout_id);
+    let request = PageRequest::from_wire(wire_call)?;
     let (keyspace, token) = (request.keyspace, request.from.0);
-    let had_vote = node.vote.is_given(); // checked both before and after the read
+    let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
     let read = local_page(scans, request).await;
     let (page, nothing_through) = read.map_err(|error| store_failure(&error))?;
     let mut is_sure = false;
@@ -107,18 +117,18 @@ pub async fn scan_here(
     // only elsewhere.
     if let Some(under) = under {
         let cluster = node.cluster()?;
-        if cluster.history.may_read(node.uid, under, keyspace, token) != Coverage::Known {
+        if cluster.history.check_read(node.uid, under, keyspace, token) != Coverage::Known {
             tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
             return Err(errors::replica_closed());
         }
-        is_sure = is_read_everywhere(&cluster, under);
+        is_sure = is_only_read_layout(&cluster, under);
     }
-    let entry = |(key, copy): (Bytes, Copied)| match copy {
-        Copied::Whole(object) => {
+    let entry = |(key, copy): (Bytes, PageEntry)| match copy {
+        PageEntry::Full(object) => {
             let partial = object.is_partial();
             ScanEntry { key, object: object.encode().into(), partial, ..ScanEntry::default() }
         }
-        Copied::Outline(outline) => {
+        PageEntry::Outline(outline) => {
             let mut bytes = Vec::new();
             outline.encode_into(&mut bytes);
             ScanEntry { key, outline: bytes.into(), ..ScanEntry::default() }
@@ -132,7 +142,7 @@ pub async fn scan_here(
         entries: page.entries.into_iter().map(entry).collect(),
         through_token,
         through_key,
-        no_vote: !(had_vote && node.vote.is_given()),
+        no_vote: !(was_eligible && node.read_eligibility.is_eligible()),
         nothing_through_token: match nothing_through.filter(|_| is_sure) {
             Some(token) => token.to_bytes().to_vec().into(),
             None => Bytes::new(),
@@ -142,28 +152,28 @@ pub async fn scan_here(
 
 /// Reads a page from a replica of the layout `under`, which may be this node.
 pub(super) async fn read_page(
-    scans: &Arc<Scans>,
+    scans: &Arc<ScanExecutor>,
     cluster: &Cluster,
-    (on, under): (Uid, LayoutId),
+    (target, under): (Uid, LayoutId),
     request: PageRequest,
     until: Instant,
 ) -> Result<PageResponse, CallError> {
     let node = &scans.node;
-    if on == node.uid {
-        if !node.vote.is_given() {
+    if target == node.uid {
+        if !node.read_eligibility.is_eligible() {
             return Err(CallError::NotSent("is excluded from read quorums".into()));
         }
         let (keyspace, token) = (request.keyspace, request.from.0);
         let response = local_page(scans, request).await;
         let now = node.cluster().map_err(CallError::Refused)?;
-        if now.history.may_read(on, under, keyspace, token) != Coverage::Known {
+        if now.history.check_read(target, under, keyspace, token) != Coverage::Known {
             return Err(CallError::Refused(errors::replica_closed()));
         }
-        let (page, nothing) =
+        let (page, empty_through) =
             response.map_err(|error| CallError::Refused(store_failure(&error)))?;
-        return Ok((page, nothing.filter(|_| is_read_everywhere(&now, under))));
+        return Ok((page, empty_through.filter(|_| is_only_read_layout(&now, under))));
     }
-    let Some(peer) = cluster.peers.get(&on) else {
+    let Some(peer) = cluster.peers.get(&target) else {
         return Err(CallError::NotSent("is not a cluster member".into()));
     };
     match peer.call(call::Body::Scan(request.to_wire(under)), 0, until).await? {
@@ -176,13 +186,16 @@ pub(super) async fn read_page(
 }
 
 /// Returns whether layout `under` determines the replicas to read in every partition.
-fn is_read_everywhere(cluster: &Cluster, under: LayoutId) -> bool {
+fn is_only_read_layout(cluster: &Cluster, under: LayoutId) -> bool {
     cluster.history.is_settled() && cluster.layout.id() == under
 }
 
-async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResponse, StoreError> {
+async fn local_page(
+    scans: &Arc<ScanExecutor>,
+    request: PageRequest,
+) -> Result<PageResponse, StoreError> {
     let store = scans.node.store.clone();
-    let _place = scans.reading.acquire().await;
+    let _permit = scans.read_permits.acquire().await;
     let PageRequest { keyspace, from, to, selection, outlines, limit } = request;
     let limit = limit.min(LIMIT_MAX) as usize;
     // Use a blocking thread, because a page may read thousands of uncached records.
@@ -197,7 +210,7 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
             };
             let nothing_through = match page.through {
                 Some(_) => None,
-                None => Some(store.nothing_through(keyspace, to)?),
+                None => Some(store.empty_through(keyspace, to)?),
             };
             Ok::<_, StoreError>((page, nothing_through))
         }
@@ -209,14 +222,15 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
     let partial = page.entries.iter_mut().filter(|(_, copy)| copy.is_partial());
     let partial =
         partial.filter_map(|(key, copy)| Some((Key::new(keyspace, key.clone()).ok()?, copy)));
-    let (keys, copies): (Vec<Key>, Vec<&mut Copied>) = partial.unzip();
+    let (keys, copies): (Vec<Key>, Vec<&mut PageEntry>) = partial.unzip();
     let healed =
-        corrupt::all(&scans.node, &keys, Lane::Requests, clock::now() + HEAL_PATIENCE).await;
+        corrupt::repair_all(&scans.node, &keys, Lane::Requests, clock::now() + REPAIR_TIMEOUT)
+            .await;
     for (copy, healed) in copies.into_iter().zip(healed) {
         // If the repair failed, the copy stays marked as partial, so it proves nothing about the
         // key's value.
         if let Ok(healed) = healed {
-            *copy = Copied::Whole(healed);
+            *copy = PageEntry::Full(healed);
         }
     }
     Ok((page, nothing_through))
@@ -230,8 +244,8 @@ fn parse_page(answer: ScanAnswer) -> Result<PageResponse, CallError> {
         .map(|entry| {
             let copy = match entry.outline.is_empty() {
                 true => Object::decode(entry.object)
-                    .map(|object| Copied::Whole(object.with_partial(entry.partial))),
-                false => Outline::decode(entry.outline).map(Copied::Outline),
+                    .map(|object| PageEntry::Full(object.with_partial(entry.partial))),
+                false => Outline::decode(entry.outline).map(PageEntry::Outline),
             };
             Ok((entry.key, copy.map_err(bad)?))
         })

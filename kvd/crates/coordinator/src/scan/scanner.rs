@@ -10,24 +10,24 @@
 //! | the replicas disagree on a key | the merged copy is used, except for registers | the key is read with a get |
 
 use super::budget::Budget;
-use super::page::{PageBuilder, Responses};
+use super::page::{PageBuilder, ResponseSummary};
 use super::replica::{PageRequest, PageResponse, Selection, read_page};
-use super::{Scans, divergent};
+use super::{ScanExecutor, divergent};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::replica::is_of_layout;
+use kvd_cluster::replica::is_layout_error;
 use kvd_cluster::replica::selection::rank;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::Coverage;
 use kvd_core::placement::layout::{Keyspace, Mode};
-use kvd_core::placement::preference::{self, Parties};
-use kvd_core::quorum::pages::Pages;
+use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::quorum::pages::PageCollector;
 use kvd_core::quorum::route;
-use kvd_core::quorum::scan::{Nothing, Order, Page, Place, join};
+use kvd_core::quorum::scan::{EmptyRange, Order, Page, ScanPosition, merge_pages};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::token::Token;
@@ -40,25 +40,25 @@ const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of one scan request.
 pub(super) struct Scanner {
-    pub(super) scans: Arc<Scans>,
+    pub(super) scans: Arc<ScanExecutor>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) keyspace: Keyspace,
     /// The keys to return. The range of a key group shrinks as the scan advances.
     pub(super) selection: Selection,
     /// The position that the next round starts after. For a key group it stays at the group's token.
-    pub(super) from: Place,
+    pub(super) from: ScanPosition,
     /// The last token to scan.
     pub(super) end: Token,
     pub(super) deadline: Instant,
     pub(super) require_complete: bool,
     pub(super) page: PageBuilder,
-    pub(super) responses: Responses,
+    pub(super) responses: ResponseSummary,
     /// The token ranges that replicas reported as empty under a layout, which need no request.
-    pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, Nothing)>,
+    pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, EmptyRange)>,
 }
 
 /// The result of one round.
-enum Round {
+enum RoundResult {
     Page(Page),
     /// The given node knows a newer layout.
     Stale(Uid),
@@ -66,33 +66,34 @@ enum Round {
 
 impl Scanner {
     /// Reads until the page is full or the budget is spent. Returns the cursor, or `None` at the end.
-    pub(super) async fn run(&mut self) -> Result<Option<Place>, Failure> {
+    pub(super) async fn run(&mut self) -> Result<Option<ScanPosition>, Failure> {
         let budget = Budget::until(self.deadline);
         let mut cursor = None;
         loop {
             let is_overtime = cursor.is_some() && budget.is_overtime();
-            let round = self.round();
-            let round = if is_overtime { budget.overtime(round).await } else { Some(round.await?) };
+            let round = self.run_round();
+            let round =
+                if is_overtime { budget.run_in_overtime(round).await } else { Some(round.await?) };
             let Some((round, responses)) = round else { return Ok(cursor) };
             self.responses.add(responses);
             match round {
-                Round::Page(page) => {
-                    let through = self.page.keep(page.entries).or(page.through);
+                RoundResult::Page(page) => {
+                    let through = self.page.add_entries(page.entries).or(page.through);
                     cursor = self.advance(through);
                     if cursor.is_none() || self.page.is_full || budget.is_spent(&self.page) {
                         return Ok(cursor);
                     }
                 }
-                Round::Stale(_) if budget.is_overtime() => {
+                RoundResult::Stale(_) if budget.is_overtime() => {
                     return cursor.map(Some).ok_or_else(errors::layout_stale);
                 }
-                Round::Stale(node) => self.update_layout(node).await?,
+                RoundResult::Stale(node) => self.update_layout(node).await?,
             }
         }
     }
 
     /// Moves past `through`, or past the whole round if that is `None`. Returns the new cursor.
-    fn advance(&mut self, through: Option<Place>) -> Option<Place> {
+    fn advance(&mut self, through: Option<ScanPosition>) -> Option<ScanPosition> {
         if let Selection::Group(range) = &mut self.selection {
             let (token, key) = through?;
             *range = range.clone().after(&key);
@@ -136,54 +137,56 @@ impl Scanner {
         Ok(())
     }
 
-    async fn round(&mut self) -> Result<(Round, Responses), Failure> {
+    async fn run_round(&mut self) -> Result<(RoundResult, ResponseSummary), Failure> {
         let (keyspace, (token, _)) = (self.keyspace.id(), self.round_tokens());
-        let parties = match preference::parties(&self.cluster.history, keyspace, token, None) {
+        let parties = match preference::replica_sets(&self.cluster.history, keyspace, token, None) {
             Some(parties) => parties,
             None if self.is_group() => return Err(errors::layout_stale()),
-            None => return Ok((Round::Page(Page::default()), Responses::default())),
+            None => return Ok((RoundResult::Page(Page::default()), ResponseSummary::default())),
         };
         let (pages, missing) = match self.read_replicas(&parties).await {
             Ok(read) => read,
-            Err(replica) => return Ok((Round::Stale(replica), Responses::default())),
+            Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),
         };
         // A page with corrupt copies does not prove that a key is absent.
         let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
         let intact = pages.iter().filter(is_intact).count();
-        let responses = Responses { missing, complete: intact >= usize::from(parties.r) };
+        let responses = ResponseSummary { missing, complete: intact >= usize::from(parties.r) };
         let is_strict = self.is_group() && self.keyspace.mode == Mode::Strict;
         if !responses.complete && (is_strict || self.require_complete) {
             let partition = self.cluster.layout.partition_of(token);
             let reasons = responses.reasons(&self.cluster);
-            return Err(errors::scan_unmet(partition, (intact, parties.r), &reasons));
+            return Err(errors::scan_quorum_unmet(partition, (intact, parties.r), &reasons));
         }
-        let mut merged = join(keyspace, pages, self.order());
+        let mut merged = merge_pages(keyspace, pages, self.order());
         // The newest copy of a register may be a proposal that was never decided.
         let resolves = self.is_group() || (responses.complete && self.keyspace.is_linearizable());
         if !resolves {
-            return Ok((Round::Page(merged.page), responses));
+            return Ok((RoundResult::Page(merged.page), responses));
         }
-        merged.truncate(keyspace, self.page.room(), self.page.now_ms);
+        merged.truncate(keyspace, self.page.remaining_capacity(), self.page.now_ms);
         let node = &self.scans.node;
         let page = divergent::resolve(node, &self.keyspace.name, merged, self.deadline).await?;
-        let known = (self.cluster.layout.id(), &parties.sets[..]);
-        if is_strict && node.cluster()?.history.covers(known, keyspace, token) != Coverage::Known {
-            return Ok((Round::Stale(node.uid), responses));
+        let known = (self.cluster.layout.id(), &parties.origins[..]);
+        if is_strict
+            && node.cluster()?.history.check_write(known, keyspace, token) != Coverage::Known
+        {
+            return Ok((RoundResult::Stale(node.uid), responses));
         }
-        Ok((Round::Page(page), responses))
+        Ok((RoundResult::Page(page), responses))
     }
 
     /// Reads a page from R replicas, and replaces each replica that fails with another. Returns the pages and
     /// the errors, or else the replica whose newer layout ends the round.
     async fn read_replicas(
         &mut self,
-        parties: &Parties,
+        parties: &ReplicaSets,
     ) -> Result<(Vec<Page>, BTreeMap<Uid, String>), Uid> {
         let rank = |uid| rank(&self.scans.node, &self.cluster, uid, Peer::read_us);
         let mut replicas = route::readers(parties, self.keyspace.mode, parties.r, rank).into_iter();
-        let (layout, (_, last)) = (parties.under, self.round_tokens());
+        let (layout, (_, last)) = (parties.read_layout, self.round_tokens());
         let (mut pages, mut missing) =
-            (Pages::new(self.keyspace.id(), self.order()), BTreeMap::new());
+            (PageCollector::new(self.keyspace.id(), self.order()), BTreeMap::new());
         // Only the first replica sends values, because most copies are equal.
         let first = replicas.by_ref().take(parties.r.into()).enumerate();
         let mut requests: FuturesUnordered<_> =
@@ -193,14 +196,15 @@ impl Scanner {
                 Ok((page, empty_through)) => {
                     let is_corrupt = page.entries.iter().any(|(_, copy)| copy.is_partial());
                     if !(is_corrupt && self.is_group()) {
-                        pages.take(uid, page);
+                        pages.add(uid, page);
                     }
                     if let Some(through) = empty_through {
-                        self.empty_ranges.insert(uid, (layout, Nothing { after: last, through }));
+                        self.empty_ranges
+                            .insert(uid, (layout, EmptyRange { after: last, through }));
                     }
                     is_corrupt.then(|| "has corrupt copies".to_owned())
                 }
-                Err(error) if self.is_group() && is_of_layout(&error) => return Err(uid),
+                Err(error) if self.is_group() && is_layout_error(&error) => return Err(uid),
                 Err(error) => Some(error.text()),
             };
             if let Some(error) = error {
@@ -209,11 +213,12 @@ impl Scanner {
             }
             if requests.is_empty() {
                 // These replicas have values that no other replica sent.
-                requests
-                    .extend(pages.fill().into_iter().map(|uid| self.request(uid, layout, false)));
+                requests.extend(
+                    pages.fill_values().into_iter().map(|uid| self.request(uid, layout, false)),
+                );
             }
         }
-        Ok((pages.into_whole(), missing))
+        Ok((pages.into_full_pages(), missing))
     }
 
     fn request(

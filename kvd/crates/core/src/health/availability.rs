@@ -12,18 +12,18 @@ use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Mode};
 use crate::placement::preference::WriteSet;
-use crate::placement::preference::{self, FALLBACKS_MAX, Parties};
+use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets};
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
 /// The current state of the cluster's nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Present {
+pub struct NodeStates {
     /// The nodes that are up.
     pub up: BTreeSet<Uid>,
     /// The nodes that are up and count toward read quorums, because they have not lost data or are
     /// in sync again.
-    pub voting: BTreeSet<Uid>,
+    pub read_eligible: BTreeSet<Uid>,
     /// The nodes whose disks are full. They reject puts.
     pub full: BTreeSet<Uid>,
     /// The drained nodes. They reject client requests but remain replicas.
@@ -32,52 +32,56 @@ pub struct Present {
 
 /// A view of [`NodeStates`] that can treat one additional node as down.
 #[derive(Clone, Copy, Debug)]
-pub struct Nodes<'a> {
-    present: &'a Present,
-    gone: Option<Uid>,
+pub struct NodeStatesView<'a> {
+    states: &'a NodeStates,
+    stopped: Option<Uid>,
     /// The number of nodes that accept client requests.
     serving: i32,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> NodeStatesView<'a> {
     /// Creates a view of the actual node states.
-    pub fn new(present: &'a Present) -> Self {
+    pub fn new(present: &'a NodeStates) -> Self {
         let serving = present.up.iter().filter(|uid| !present.drained.contains(uid)).count();
-        Self { present, gone: None, serving: serving as i32 }
+        Self { states: present, stopped: None, serving: serving as i32 }
     }
 
     /// Returns a view in which the given node is down.
     pub fn without(self, uid: Uid) -> Self {
-        Self { gone: Some(uid), serving: self.serving - i32::from(self.serves(uid)), ..self }
+        Self {
+            stopped: Some(uid),
+            serving: self.serving - i32::from(self.accepts_clients(uid)),
+            ..self
+        }
     }
 
     fn is_up(&self, uid: Uid) -> bool {
-        self.gone != Some(uid) && self.present.up.contains(&uid)
+        self.stopped != Some(uid) && self.states.up.contains(&uid)
     }
 
-    fn votes(&self, uid: Uid) -> bool {
-        self.is_up(uid) && self.present.voting.contains(&uid)
+    fn is_read_eligible(&self, uid: Uid) -> bool {
+        self.is_up(uid) && self.states.read_eligible.contains(&uid)
     }
 
     /// Returns whether the node is up and has disk space for puts.
-    fn has_room(&self, uid: Uid) -> bool {
-        self.is_up(uid) && !self.present.full.contains(&uid)
+    fn accepts_puts(&self, uid: Uid) -> bool {
+        self.is_up(uid) && !self.states.full.contains(&uid)
     }
 
-    fn serves(&self, uid: Uid) -> bool {
-        self.is_up(uid) && !self.present.drained.contains(&uid)
+    fn accepts_clients(&self, uid: Uid) -> bool {
+        self.is_up(uid) && !self.states.drained.contains(&uid)
     }
 
     /// Returns whether the node can coordinate a put sent by a client or forwarded by a
     /// non-replica.
-    fn coordinates(&self, uid: Uid) -> bool {
-        self.serves(uid) && self.has_room(uid)
+    fn can_coordinate(&self, uid: Uid) -> bool {
+        self.accepts_clients(uid) && self.accepts_puts(uid)
     }
 }
 
 /// The availability of one request type (gets or puts) in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Answers {
+pub struct RequestAvailability {
     /// Whether some requests fail.
     pub fail: bool,
     /// The number of available replicas beyond the quorum. If it is negative, fallbacks must make
@@ -87,22 +91,22 @@ pub struct Answers {
 
 /// The availability of one partition of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Service {
+pub struct PartitionAvailability {
     /// The availability of gets for existing keys. In a strict keyspace with fewer than W replicas
     /// up, a get can also fail if the key's copies diverge; puts fail in that case too.
-    pub gets: Answers,
+    pub gets: RequestAvailability,
     /// The availability of puts. Unlike puts, deletes are also accepted by nodes with full disks.
-    pub puts: Answers,
+    pub puts: RequestAvailability,
 }
 
-impl Service {
+impl PartitionAvailability {
     /// Returns whether some gets or puts fail.
     pub fn fails(&self) -> bool {
         self.gets.fail || self.puts.fail
     }
 
     /// Returns whether the available replicas, without fallbacks, are fewer than R or W.
-    pub fn is_short(&self) -> bool {
+    pub fn is_below_quorum(&self) -> bool {
         self.spare() < 0
     }
 
@@ -121,7 +125,7 @@ pub struct Partition<'a> {
     mode: Mode,
     /// The number of responses that a get waits for.
     r: u8,
-    parties: Parties,
+    replica_sets: ReplicaSets,
 }
 
 /// Returns the partitions of a keyspace in ring order. `keyspace` is the definition from the newest
@@ -130,91 +134,103 @@ pub fn partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
 ) -> impl Iterator<Item = Partition<'a>> + 'a {
-    (0..1_u32 << history.bits()).map(move |partition| Partition::new(history, keyspace, partition))
+    (0..1_u32 << history.partition_bits())
+        .map(move |partition| Partition::new(history, keyspace, partition))
 }
 
 impl<'a> Partition<'a> {
-    /// Creates the model of `partition`, which is one of 2^[`History::bits`] partitions.
+    /// Creates the model of `partition`, which is one of 2^[`History::partition_bits`] partitions.
     fn new(history: &'a History, keyspace: &Keyspace, partition: u32) -> Self {
         let (id, head) = (keyspace.id(), history.head());
-        let token = Token::range(partition, history.bits()).0;
+        let token = Token::range(partition, history.partition_bits()).0;
         let asked = |it: &Keyspace| (it.r, it.w);
-        let as_it_is = head.keyspace_by_id(id).is_some_and(|it| asked(it) == asked(keyspace));
+        let is_default_quorum =
+            head.keyspace_by_id(id).is_some_and(|it| asked(it) == asked(keyspace));
         // Fast path: most partitions have a single replica set.
-        let is_open = history.open_parts().binary_search(&(id, partition)).is_ok();
-        let parties = match is_open {
-            false => settled(history, keyspace, token),
+        let is_open = history.partitions_in_transition().binary_search(&(id, partition)).is_ok();
+        let replica_sets = match is_open {
+            false => stable_replica_sets(history, keyspace, token),
             true => {
-                let parties =
-                    preference::parties(history, id, token, (!as_it_is).then_some(keyspace.w));
-                parties.expect("keyspace should exist in the newest layout")
+                let replica_sets = preference::replica_sets(
+                    history,
+                    id,
+                    token,
+                    (!is_default_quorum).then_some(keyspace.w),
+                );
+                replica_sets.expect("keyspace should exist in the newest layout")
             }
         };
-        let there = parties.write[0].members.len() as u8;
-        let r = if as_it_is { parties.r } else { keyspace.r.min(there) };
-        Self { history, keyspace: id, token, mode: keyspace.mode, r, parties }
+        let replica_count = replica_sets.write[0].members.len() as u8;
+        let r = if is_default_quorum { replica_sets.r } else { keyspace.r.min(replica_count) };
+        Self { history, keyspace: id, token, mode: keyspace.mode, r, replica_sets }
     }
 
     /// Returns the primary replicas of all active replica sets.
-    pub fn homes(&self) -> &[Uid] {
-        &self.parties.homes
+    pub fn primaries(&self) -> &[Uid] {
+        &self.replica_sets.primaries
     }
 
     /// Returns the number of complete copies of the partition on the nodes in `up`.
     pub fn copies(&self, up: &BTreeSet<Uid>) -> u8 {
-        self.parties.read.iter().filter(|uid| up.contains(uid)).count() as u8
+        self.replica_sets.read.iter().filter(|uid| up.contains(uid)).count() as u8
     }
 
     /// Returns the availability of gets and puts in this partition.
-    pub fn service(&self, nodes: &Nodes<'_>) -> Service {
-        Service { gets: self.gets(nodes), puts: self.puts(nodes) }
+    pub fn availability(&self, nodes: &NodeStatesView<'_>) -> PartitionAvailability {
+        PartitionAvailability { gets: self.gets(nodes), puts: self.puts(nodes) }
     }
 
-    fn gets(&self, nodes: &Nodes<'_>) -> Answers {
-        let (read, r) = (&self.parties.read, i32::from(self.r));
+    fn gets(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+        let (read, r) = (&self.replica_sets.read, i32::from(self.r));
         if self.mode == Mode::Strict {
-            let voters = count(&self.parties.readers(self.r), |uid| nodes.votes(uid));
+            let voters =
+                count(&self.replica_sets.readers(self.r), |uid| nodes.is_read_eligible(uid));
             // A result must be stored on W replicas of every other set before it is returned.
-            let others = self.parties.write[1..].iter();
-            let held = others.map(|set| beyond(set, |uid| nodes.is_up(uid)));
+            let others = self.replica_sets.write[1..].iter();
+            let held = others.map(|set| quorum_surplus(set, |uid| nodes.is_up(uid)));
             let spare = held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
-            return Answers { fail: spare < 0, spare };
+            return RequestAvailability { fail: spare < 0, spare };
         }
         // Only a replica that counts toward read quorums can confirm that a key is absent.
-        let voters = count(read, |uid| nodes.votes(uid));
+        let voters = count(read, |uid| nodes.is_read_eligible(uid));
         let readers = count(read, |uid| nodes.is_up(uid));
         let spare = (readers - r).min(voters - 1).min(nodes.serving - 1);
         let refused = voters < 1 || nodes.serving < 1 || (read.len() as i32) < r;
-        let is_short = || readers + count(&self.stand_ins(), |uid| nodes.is_up(uid)) < r;
-        Answers { fail: spare < 0 && (refused || is_short()), spare }
+        let is_short = || readers + count(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
+        RequestAvailability { fail: spare < 0 && (refused || is_short()), spare }
     }
 
-    fn puts(&self, nodes: &Nodes<'_>) -> Answers {
-        let homes = &self.parties.homes;
-        let coordinators = count(homes, |uid| nodes.coordinates(uid));
-        let stored = self.parties.write.iter().map(|set| beyond(set, |uid| nodes.has_room(uid)));
+    fn puts(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+        let primaries = &self.replica_sets.primaries;
+        let coordinators = count(primaries, |uid| nodes.can_coordinate(uid));
+        let stored = self
+            .replica_sets
+            .write
+            .iter()
+            .map(|set| quorum_surplus(set, |uid| nodes.accepts_puts(uid)));
         let spare = stored.chain([coordinators - 1]).min().unwrap_or(0);
         let fail = match self.mode {
             _ if spare >= 0 => false,
             Mode::Strict => true,
-            Mode::Sloppy if coordinators > 0 => {
-                !self.is_stored_with(nodes, count(&self.stand_ins(), |uid| nodes.has_room(uid)))
-            }
+            Mode::Sloppy if coordinators > 0 => !self.reaches_quorum_with(
+                nodes,
+                count(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
+            ),
             // If any replica is up, the put is forwarded to it, even though it rejects the put.
-            Mode::Sloppy if homes.iter().any(|uid| nodes.is_up(*uid)) => true,
-            Mode::Sloppy => !self.is_stored_with(nodes, self.alone(nodes)),
+            Mode::Sloppy if primaries.iter().any(|uid| nodes.is_up(*uid)) => true,
+            Mode::Sloppy => !self.reaches_quorum_with(nodes, self.copies_without_replicas(nodes)),
         };
-        Answers { fail, spare }
+        RequestAvailability { fail, spare }
     }
 
     /// Returns how many non-replicas store a put when no replica is up, whichever of them
     /// coordinates it.
-    fn alone(&self, nodes: &Nodes<'_>) -> i32 {
-        let stand_ins = self.stand_ins();
-        let stored = count(&stand_ins, |uid| nodes.has_room(uid));
-        match stand_ins.iter().any(|uid| nodes.coordinates(*uid)) {
+    fn copies_without_replicas(&self, nodes: &NodeStatesView<'_>) -> i32 {
+        let fallback_nodes = self.fallbacks();
+        let stored = count(&fallback_nodes, |uid| nodes.accepts_puts(uid));
+        match fallback_nodes.iter().any(|uid| nodes.can_coordinate(*uid)) {
             true => stored,
-            false if self.others().any(|uid| nodes.coordinates(uid)) => stored + 1,
+            false if self.non_replicas().any(|uid| nodes.can_coordinate(uid)) => stored + 1,
             false => 0,
         }
     }
@@ -222,97 +238,101 @@ impl<'a> Partition<'a> {
     /// Returns whether every replica set reaches W with the given number of fallbacks. Fallbacks
     /// replace the first replicas in the preference list that do not accept the put. That order
     /// depends on the key, so every rotation is checked.
-    fn is_stored_with(&self, nodes: &Nodes<'_>, fallbacks: i32) -> bool {
-        let Parties { write, homes, .. } = &self.parties;
+    fn reaches_quorum_with(&self, nodes: &NodeStatesView<'_>, fallbacks: i32) -> bool {
+        let ReplicaSets { write, primaries: homes, .. } = &self.replica_sets;
         let turning = write[0].members.len();
         (0..turning).all(|turn| {
             let mut order = homes.clone();
             order[..turning].rotate_left(turn);
-            order.retain(|uid| !nodes.has_room(*uid));
+            order.retain(|uid| !nodes.accepts_puts(*uid));
             order.truncate(fallbacks as usize);
-            let stored = |uid| nodes.has_room(uid) || order.contains(&uid);
-            write.iter().all(|set| beyond(set, stored) >= 0)
+            let stored = |uid| nodes.accepts_puts(uid) || order.contains(&uid);
+            write.iter().all(|set| quorum_surplus(set, stored) >= 0)
         })
     }
 
     /// Returns the members that are not replicas of this partition.
-    fn others(&self) -> impl Iterator<Item = Uid> {
+    fn non_replicas(&self) -> impl Iterator<Item = Uid> {
         let members = self.history.head().members().iter().map(|member| member.uid);
-        members.filter(|uid| !self.parties.homes.contains(uid))
+        members.filter(|uid| !self.replica_sets.primaries.contains(uid))
     }
 
     /// Returns the nodes that may act as fallbacks for this partition, in no particular order.
-    fn stand_ins(&self) -> Vec<Uid> {
-        let others: Vec<Uid> = self.others().collect();
+    fn fallbacks(&self) -> Vec<Uid> {
+        let others: Vec<Uid> = self.non_replicas().collect();
         if others.len() <= FALLBACKS_MAX {
             return others; // faster than computing the preference order
         }
         let head = self.history.head();
-        preference::stand_ins(head, self.keyspace, self.token, &self.parties.homes)
+        preference::fallbacks_for(head, self.keyspace, self.token, &self.replica_sets.primaries)
     }
 
     /// Returns how many more arbitrary nodes can go down without any get failing, and the same
     /// number for puts. During rebalancing, the numbers are lower bounds.
-    pub fn survives(&self, nodes: &Nodes<'_>) -> (u8, u8) {
-        let Service { gets, puts } = self.service(nodes);
-        let most = |answers: Answers, with_fallbacks: &dyn Fn() -> i32| match self.mode {
+    pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
+        let PartitionAvailability { gets, puts } = self.availability(nodes);
+        let most = |answers: RequestAvailability, with_fallbacks: &dyn Fn() -> i32| match self.mode
+        {
             _ if answers.fail => 0,
             Mode::Strict => answers.spare,
             Mode::Sloppy => with_fallbacks(),
         };
-        let gets = most(gets, &|| self.gets_survive(nodes));
-        let puts = most(puts, &|| match self.parties.write.as_slice() {
-            [only] => self.puts_survive(only, nodes),
+        let gets = most(gets, &|| self.get_fault_tolerance(nodes));
+        let puts = most(puts, &|| match self.replica_sets.write.as_slice() {
+            [only] => self.put_fault_tolerance(only, nodes),
             _ => puts.spare,
         });
         [gets, puts].map(|nodes| nodes.clamp(0, u8::MAX.into()) as u8).into()
     }
 
-    fn gets_survive(&self, nodes: &Nodes<'_>) -> i32 {
-        let read = &self.parties.read;
+    fn get_fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> i32 {
+        let read = &self.replica_sets.read;
         let answer =
-            count(read, |uid| nodes.is_up(uid)) + count(&self.stand_ins(), |uid| nodes.is_up(uid));
-        let voters = count(read, |uid| nodes.votes(uid));
+            count(read, |uid| nodes.is_up(uid)) + count(&self.fallbacks(), |uid| nodes.is_up(uid));
+        let voters = count(read, |uid| nodes.is_read_eligible(uid));
         (answer - i32::from(self.r)).min(voters - 1).min(nodes.serving - 1)
     }
 
-    fn puts_survive(&self, set: &WriteSet, nodes: &Nodes<'_>) -> i32 {
-        let homes = &self.parties.homes;
-        let store = beyond(set, |uid| nodes.has_room(uid))
-            + count(&self.stand_ins(), |uid| nodes.has_room(uid));
-        let coordinators = count(homes, |uid| nodes.coordinates(uid));
+    fn put_fault_tolerance(&self, set: &WriteSet, nodes: &NodeStatesView<'_>) -> i32 {
+        let primaries = &self.replica_sets.primaries;
+        let store = quorum_surplus(set, |uid| nodes.accepts_puts(uid))
+            + count(&self.fallbacks(), |uid| nodes.accepts_puts(uid));
+        let coordinators = count(primaries, |uid| nodes.can_coordinate(uid));
         // Non-replicas coordinate only if no replica is up.
-        let all_do = coordinators == count(homes, |uid| nodes.is_up(uid));
-        let others =
-            if all_do { self.others().filter(|uid| nodes.coordinates(*uid)).count() } else { 0 };
+        let all_do = coordinators == count(primaries, |uid| nodes.is_up(uid));
+        let others = if all_do {
+            self.non_replicas().filter(|uid| nodes.can_coordinate(*uid)).count()
+        } else {
+            0
+        };
         store.min(coordinators + others as i32 - 1)
     }
 }
 
 /// Returns the replica sets of a partition that is not in a layout transition.
-fn settled(history: &History, keyspace: &Keyspace, token: Token) -> Parties {
+fn stable_replica_sets(history: &History, keyspace: &Keyspace, token: Token) -> ReplicaSets {
     let head = history.head();
     let row = head.replicas(keyspace.n, head.partition_of(token));
     let row: Vec<Uid> = row.map(|member| member.uid).collect();
-    Parties {
-        under: head.id(),
+    ReplicaSets {
+        read_layout: head.id(),
         r: keyspace.r,
         w: keyspace.w,
         write: vec![WriteSet { members: row.clone(), needed: keyspace.w }],
-        sets: Vec::new(),
-        homes: row.clone(),
-        lacking: Vec::new(),
+        origins: Vec::new(),
+        primaries: row.clone(),
+        unsynced: Vec::new(),
         read: row,
     }
 }
 
-fn count(uids: &[Uid], is: impl Fn(Uid) -> bool) -> i32 {
-    uids.iter().filter(|uid| is(**uid)).count() as i32
+fn count(uids: &[Uid], predicate: impl Fn(Uid) -> bool) -> i32 {
+    uids.iter().filter(|uid| predicate(**uid)).count() as i32
 }
 
 /// Returns how many members of `set` satisfy `predicate`, minus the set's write quorum.
-fn beyond(set: &WriteSet, is: impl Fn(Uid) -> bool) -> i32 {
-    count(&set.members, is) - i32::from(set.needed)
+fn quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i32 {
+    count(&set.members, predicate) - i32::from(set.needed)
 }
 
 #[cfg(test)]
@@ -322,7 +342,7 @@ mod tests {
     use crate::placement::layout::samples::{keyspace, members};
     use crate::placement::layout::{Change, Layout};
     use crate::quorum::read::{Read, ReadStep};
-    use crate::quorum::route::{self, Coordinator, Rank, Writer};
+    use crate::quorum::route::{self, Coordinator, NodeRank, WriteRouting};
     use crate::quorum::write::{Write, WriteStep};
     use crate::version::hlc::Counter;
     use crate::version::object::{Object, Record};
@@ -332,60 +352,63 @@ mod tests {
 
     /// A simulated cluster that drives the real read and write state machines as the coordinator
     /// does. Nodes respond immediately, according to their state.
-    struct World<'a> {
+    struct TestCluster<'a> {
         history: &'a History,
         keyspace: &'a Keyspace,
-        present: &'a Present,
+        states: &'a NodeStates,
         token: Token,
     }
 
-    impl World<'_> {
+    impl TestCluster<'_> {
         fn is_up(&self, uid: Uid) -> bool {
-            self.present.up.contains(&uid)
+            self.states.up.contains(&uid)
         }
 
         fn is_full(&self, uid: Uid) -> bool {
-            self.present.full.contains(&uid)
+            self.states.full.contains(&uid)
         }
 
         /// Returns the nodes that accept client requests.
-        fn entries(&self) -> impl Iterator<Item = Uid> {
-            self.present.up.iter().copied().filter(|uid| !self.present.drained.contains(uid))
+        fn entry_nodes(&self) -> impl Iterator<Item = Uid> {
+            self.states.up.iter().copied().filter(|uid| !self.states.drained.contains(uid))
         }
 
-        fn parties(&self) -> Parties {
+        fn replica_sets(&self) -> ReplicaSets {
             let w = Some(self.keyspace.w);
-            preference::parties(self.history, self.keyspace.id(), self.token, w).unwrap()
+            preference::replica_sets(self.history, self.keyspace.id(), self.token, w).unwrap()
         }
 
         /// Returns the layout, keyspace and token that locate the key.
-        fn place(&self) -> (&Layout, KeyspaceId, Token) {
+        fn key_location(&self) -> (&Layout, KeyspaceId, Token) {
             (self.history.head(), self.keyspace.id(), self.token)
         }
 
         /// Sends a put to node `at` and returns whether it is stored. Returns `None` if the node
         /// rejects the put and another node may accept it.
         fn put(&self, at: Uid, is_forwarded: bool) -> Option<bool> {
-            let parties = self.parties();
-            let writer = Writer {
+            let replica_sets = self.replica_sets();
+            let writer = WriteRouting {
                 me: at,
-                parties: &parties,
+                replica_sets: &replica_sets,
                 mode: self.keyspace.mode,
                 is_blind: false,
                 is_forwarded,
-                has_vote: self.present.voting.contains(&at),
+                is_read_eligible: self.states.read_eligible.contains(&at),
                 is_leaving: self.history.head().member(at).is_none(),
             };
             let is_up = |uid| self.is_up(uid);
             match writer.coordinator(is_up) {
-                Coordinator::Here => self.coordinate(at),
-                Coordinator::Elsewhere => panic!("puts should be forwarded only to replicas"),
+                Coordinator::Local => self.coordinate(at),
+                Coordinator::Reject => panic!("puts should be forwarded only to replicas"),
                 Coordinator::Replica => {
-                    let takes = |home: &Uid| self.entries().any(|uid| uid == *home);
-                    let mut order = writer.order(|_| Rank::up(0)).into_iter().filter(takes);
+                    let takes = |home: &Uid| self.entry_nodes().any(|uid| uid == *home);
+                    let mut order =
+                        writer.forward_order(|_| NodeRank::up(0)).into_iter().filter(takes);
                     let given = order.find_map(|home| self.put(home, true));
-                    let makes_do = writer.makes_do(is_up);
-                    given.or_else(|| if makes_do { self.coordinate(at) } else { Some(false) })
+                    let may_coordinate_as_fallback = writer.can_coordinate_as_last_resort(is_up);
+                    given.or_else(|| {
+                        if may_coordinate_as_fallback { self.coordinate(at) } else { Some(false) }
+                    })
                 }
             }
         }
@@ -395,47 +418,52 @@ mod tests {
                 return None;
             }
             let takes = |uid: Uid| self.is_up(uid) && !self.is_full(uid);
-            let parties = self.parties();
-            let spec = route::write_spec(self.place(), (at, &parties, self.keyspace.mode), takes);
+            let replica_sets = self.replica_sets();
+            let spec = route::write_spec(
+                self.key_location(),
+                (at, &replica_sets, self.keyspace.mode),
+                takes,
+            );
             let Ok((mut write, steps)) = Write::start(spec) else { return Some(false) };
             let stored = steps.iter().filter_map(|step| match step {
                 WriteStep::Send(to) | WriteStep::SendHinted { to, .. } => Some(*to),
                 _ => None,
             });
             let mut ends = stored.chain([at]).flat_map(|uid| write.ack(uid));
-            Some(ends.any(|step| step == WriteStep::Answer))
+            Some(ends.any(|step| step == WriteStep::Respond))
         }
 
         /// Sends a get to node `at` and returns whether it succeeds when the key is stored on
         /// `holders`.
         fn get(&self, at: Uid, holders: &BTreeSet<Uid>) -> bool {
-            let parties = self.parties();
+            let replica_sets = self.replica_sets();
             let own = (self.keyspace.r, self.keyspace.w);
             let default = self.history.head().keyspace_by_id(self.keyspace.id()).unwrap();
             let asked = (own != (default.r, default.w)).then_some(self.keyspace.r);
             let spec = route::read_spec(
-                self.place(),
+                self.key_location(),
                 (7, asked),
-                (&parties, self.keyspace.mode),
-                |_| Rank::up(0),
+                (&replica_sets, self.keyspace.mode),
+                |_| NodeRank::up(0),
                 |uid| uid == at || self.is_up(uid),
             );
             let Ok(spec) = spec else { return false };
-            let homes = parties.homes;
+            let primaries = replica_sets.primaries;
             let (mut read, mut steps) = Read::start(spec);
             while let Some(step) = steps.pop() {
                 steps.extend(match step {
-                    ReadStep::Answer => return true,
+                    ReadStep::Respond => return true,
                     ReadStep::Fail => return false,
-                    ReadStep::Ask(uid) if !self.is_up(uid) => read.fail(uid),
-                    ReadStep::Ask(uid) => {
+                    ReadStep::Query(uid) if !self.is_up(uid) => read.fail(uid),
+                    ReadStep::Query(uid) => {
                         let copy = if holders.contains(&uid) { value() } else { Object::default() };
-                        match homes.contains(&uid) && !self.present.voting.contains(&uid) {
-                            true => read.reply_without_vote(uid, copy),
+                        match primaries.contains(&uid) && !self.states.read_eligible.contains(&uid)
+                        {
+                            true => read.reply_ineligible(uid, copy),
                             false => read.reply(uid, copy),
                         }
                     }
-                    ReadStep::Repair(uid) => read.repair_ended(uid, self.is_up(uid)),
+                    ReadStep::Repair(uid) => read.record_repair(uid, self.is_up(uid)),
                 });
             }
             panic!("the read ended without a result or a failure");
@@ -446,8 +474,13 @@ mod tests {
         let dot = Dot { actor: Actor(1), counter: Counter(1) };
         let mut clock = Clock::new();
         clock.advance(dot);
-        let record =
-            Record { value: None, request: RequestId(1), checksum: 0, rank: None, ends_ms: None };
+        let record = Record {
+            value: None,
+            request: RequestId(1),
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+        };
         Object::from_parts(clock, [(dot, record)])
     }
 
@@ -464,11 +497,12 @@ mod tests {
             let before = first((nodes, n));
             let mut more = members(&vec![1; nodes + 1], 1, 0);
             more.retain(|member| before.head().member(member.uid).is_none());
-            let child = before.head().changed(&[Change::Add(more.remove(0))], Vec::new(), None);
+            let child =
+                before.head().with_changes(&[Change::Add(more.remove(0))], Vec::new(), None);
             let mut moving = before.with_child(child.unwrap()).unwrap();
             for member in moving.members() {
                 histories.push(moving.clone());
-                moving = moving.with_synced(member.uid, &moving.to_sync(member.uid));
+                moving = moving.with_synced(member.uid, &moving.sync_tasks(member.uid));
                 moving = moving.with_closed(member.uid).unwrap_or(moving);
             }
         }
@@ -477,14 +511,14 @@ mod tests {
 
     /// Random node states, together with the keyspace and partition under test.
     #[derive(Clone, Debug)]
-    struct State {
+    struct Scenario {
         history: usize,
         keyspace: Keyspace,
-        present: Present,
+        states: NodeStates,
         partition: u32,
     }
 
-    impl State {
+    impl Scenario {
         fn history(&self) -> &'static History {
             &HISTORIES[self.history]
         }
@@ -495,32 +529,34 @@ mod tests {
 
         /// Runs requests through every node and every rotation of the replicas. Returns whether any
         /// get failed and whether any put failed.
-        fn tried(&self) -> (bool, bool) {
-            let Self { keyspace, present, .. } = self;
+        fn run_requests(&self) -> (bool, bool) {
+            let Self { keyspace, states: present, .. } = self;
             let (mut gets_fail, mut puts_fail) = (false, false);
             for turn in 0..u128::from(keyspace.n) {
-                let token = Token::range(self.partition, self.history().bits()).0;
+                let token = Token::range(self.partition, self.history().partition_bits()).0;
                 let token = Token(token.0 + turn);
-                let world = World { history: self.history(), keyspace, present, token };
-                let homes: BTreeSet<Uid> = world.parties().homes.into_iter().collect();
+                let world =
+                    TestCluster { history: self.history(), keyspace, states: present, token };
+                let primaries: BTreeSet<Uid> = world.replica_sets().primaries.into_iter().collect();
                 // In a strict keyspace, the replicas that are up agree. In a sloppy one, the
                 // replicas that are down may have newer data.
-                let down = homes.difference(&present.up).copied().collect();
-                let holders = [homes, down];
+                let down = primaries.difference(&present.up).copied().collect();
+                let holders = [primaries, down];
                 let holders = &holders[..if keyspace.mode == Mode::Strict { 1 } else { 2 }];
                 let get_fails = |at: Uid| holders.iter().any(|holders| !world.get(at, holders));
-                gets_fail |= world.entries().next().is_none() || world.entries().any(get_fails);
-                let with_room: Vec<Uid> =
-                    world.entries().filter(|uid| !world.is_full(*uid)).collect();
+                gets_fail |=
+                    world.entry_nodes().next().is_none() || world.entry_nodes().any(get_fails);
+                let with_space: Vec<Uid> =
+                    world.entry_nodes().filter(|uid| !world.is_full(*uid)).collect();
                 let put_fails = |at: &Uid| world.put(*at, false) != Some(true);
-                puts_fail |= with_room.is_empty() || with_room.iter().any(put_fails);
+                puts_fail |= with_space.is_empty() || with_space.iter().any(put_fails);
             }
             (gets_fail, puts_fail)
         }
     }
 
     /// Generates states that range from a healthy cluster to one with almost all nodes down.
-    fn states() -> impl Strategy<Value = State> {
+    fn scenarios() -> impl Strategy<Value = Scenario> {
         let odds = prop::collection::vec(prop::array::uniform4(0u8..10), 25);
         let quorum = (1u8..=5, 1u8..=5, any::<bool>());
         let all = (0..HISTORIES.len(), 0u32..256, 0u8..10, quorum, odds);
@@ -529,17 +565,17 @@ mod tests {
             let mode = if strict { Mode::Strict } else { Mode::Sloppy };
             let keyspace = Keyspace { r: r.min(default.n), w: w.min(default.n), mode, ..default };
             let members = HISTORIES[history].members();
-            let those = |is: &dyn Fn(&[u8; 4]) -> bool| -> BTreeSet<Uid> {
-                let chosen = members.iter().zip(&odds).filter(|(_, odds)| is(odds));
+            let those = |predicate: &dyn Fn(&[u8; 4]) -> bool| -> BTreeSet<Uid> {
+                let chosen = members.iter().zip(&odds).filter(|(_, odds)| predicate(odds));
                 chosen.map(|(member, _)| member.uid).collect()
             };
-            let present = Present {
+            let present = NodeStates {
                 up: those(&|odds| odds[0] >= bad),
-                voting: those(&|odds| odds[0] >= bad && odds[1] >= bad / 3),
+                read_eligible: those(&|odds| odds[0] >= bad && odds[1] >= bad / 3),
                 full: those(&|odds| odds[2] < bad / 3),
                 drained: those(&|odds| odds[3] < bad / 2),
             };
-            State { history, keyspace, present, partition }
+            Scenario { history, keyspace, states: present, partition }
         })
     }
 
@@ -547,12 +583,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
         #[test]
-        fn what_is_said_of_requests_is_what_they_do(state in states()) {
-            let said = state.partition().service(&Nodes::new(&state.present));
-            prop_assert_eq!((said.gets.fail, said.puts.fail), state.tried(), "{:?}", said);
+        fn predicted_availability_matches_actual_requests(state in scenarios()) {
+            let predicted = state.partition().availability(&NodeStatesView::new(&state.states));
+            prop_assert_eq!((predicted.gets.fail, predicted.puts.fail), state.run_requests(), "{:?}", predicted);
             // Fallbacks make up for missing replicas only in sloppy keyspaces.
             let is_strict = state.keyspace.mode == Mode::Strict;
-            prop_assert!(said.is_short() == said.fails() || (said.is_short() && !is_strict));
+            prop_assert!(predicted.is_below_quorum() == predicted.fails() || (predicted.is_below_quorum() && !is_strict));
         }
     }
 
@@ -560,29 +596,29 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(500))]
 
         #[test]
-        fn so_many_more_nodes_may_go_down_and_no_more(state in states()) {
-            let State { present, .. } = &state;
+        fn fault_tolerance_matches_exhaustive_search(state in scenarios()) {
+            let Scenario { states: present, .. } = &state;
             let (partition, up) = (state.partition(), present.up.iter().copied());
             let up: Vec<Uid> = up.collect();
             if up.len() > 6 {
                 return Ok(());
             }
             let (mut gets, mut puts) = (usize::MAX, usize::MAX);
-            for way in 0_u32..1 << up.len() {
-                let is_gone = |uid: &Uid| (0..up.len()).any(|at| way >> at & 1 == 1 && up[at] == *uid);
+            for failed_mask in 0_u32..1 << up.len() {
+                let is_gone = |uid: &Uid| (0..up.len()).any(|at| failed_mask >> at & 1 == 1 && up[at] == *uid);
                 let mut left = present.clone();
                 left.up.retain(|uid| !is_gone(uid));
-                left.voting.retain(|uid| !is_gone(uid));
-                let (then, lost) = (partition.service(&Nodes::new(&left)), way.count_ones() as usize);
+                left.read_eligible.retain(|uid| !is_gone(uid));
+                let (then, lost) = (partition.availability(&NodeStatesView::new(&left)), failed_mask.count_ones() as usize);
                 gets = if then.gets.fail { gets.min(lost) } else { gets };
                 puts = if then.puts.fail { puts.min(lost) } else { puts };
             }
-            let is_exact = partition.parties.write.len() == 1 && partition.others().count() <= FALLBACKS_MAX;
-            let said = partition.survives(&Nodes::new(present));
-            for (said, fewest) in [(said.0, gets), (said.1, puts)] {
+            let is_exact = partition.replica_sets.write.len() == 1 && partition.non_replicas().count() <= FALLBACKS_MAX;
+            let predicted = partition.fault_tolerance(&NodeStatesView::new(present));
+            for (predicted, fewest) in [(predicted.0, gets), (predicted.1, puts)] {
                 let most = fewest.saturating_sub(1);
-                prop_assert!(usize::from(said) <= most, "{} of {}", said, most);
-                prop_assert!(!is_exact || usize::from(said) == most, "{} of {}", said, most);
+                prop_assert!(usize::from(predicted) <= most, "{} of {}", predicted, most);
+                prop_assert!(!is_exact || usize::from(predicted) == most, "{} of {}", predicted, most);
             }
         }
     }

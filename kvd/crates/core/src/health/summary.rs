@@ -1,12 +1,12 @@
 //! The health summary of the cluster: severity, headline, impact and next step. kvctl, kvtop and
 //! the JSON output show the same text.
 
-use crate::health::availability::Service;
-use crate::placement::layout::{Conflicts, Keyspace, Mode};
+use crate::health::availability::PartitionAvailability;
+use crate::placement::layout::{ConflictPolicy, Keyspace, Mode};
 
 /// The severity of the cluster's condition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Level {
+pub enum Severity {
     /// No action is needed.
     Ok,
     /// All requests are served, but with reduced redundancy.
@@ -17,22 +17,22 @@ pub enum Level {
 
 /// A member that is not up.
 #[derive(Clone, Debug)]
-pub struct Missing {
+pub struct MissingMember {
     /// The member's name.
     pub name: String,
     /// The time for which the member has been unavailable, in milliseconds.
     pub for_ms: u64,
     /// Whether the member has ever been seen.
-    pub known: bool,
+    pub was_seen: bool,
 }
 
 /// The number of members, and the names of those that have a problem.
 #[derive(Clone, Debug, Default)]
-pub struct Members {
+pub struct MemberHealth {
     /// The total number of members.
     pub count: usize,
     /// The members that are not up.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<MissingMember>,
     /// The live members that lost data and are not in sync yet.
     pub lost_data: Vec<String>,
     /// The members that reject puts because their disks are full.
@@ -57,14 +57,14 @@ pub struct Margins {
     pub no_margin: u32,
     /// The partition with the fewest replicas beyond R and W, and the number of those spare
     /// replicas.
-    pub least: (u32, i32),
+    pub worst_partition: (u32, i32),
 }
 
 /// The health summary that is shown to operators.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
+pub struct HealthSummary {
     /// The severity of the cluster's condition.
-    pub level: Level,
+    pub severity: Severity,
     /// A one-line description of the problem.
     pub headline: String,
     /// The effect of the problem on reads and writes.
@@ -74,50 +74,66 @@ pub struct Verdict {
 }
 
 /// Aggregates the availability of a keyspace's partitions.
-pub fn margins(keyspace: &Keyspace, services: impl IntoIterator<Item = Service>) -> Margins {
-    let mut margins = Margins { least: (0, i32::MAX), ..Margins::default() };
+pub fn margins(
+    keyspace: &Keyspace,
+    services: impl IntoIterator<Item = PartitionAvailability>,
+) -> Margins {
+    let mut margins = Margins { worst_partition: (0, i32::MAX), ..Margins::default() };
     for (at, service) in (0..).zip(services) {
         let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.n)
             || (service.puts.spare == 0 && keyspace.w < keyspace.n);
-        let is_short = service.is_short();
+        let is_short = service.is_below_quorum();
         margins.partitions += 1;
         margins.gets_fail += u32::from(service.gets.fail);
         margins.puts_fail += u32::from(service.puts.fail);
         margins.by_fallbacks += u32::from(is_short && !service.fails());
         margins.no_margin += u32::from(is_last && !is_short);
-        if service.spare() < margins.least.1 {
-            margins.least = (at, service.spare());
+        if service.spare() < margins.worst_partition.1 {
+            margins.worst_partition = (at, service.spare());
         }
     }
     margins
 }
 
 /// Builds the health summary from the state of the members and keyspaces.
-pub fn verdict(members: &Members, keyspaces: &[(&Keyspace, Margins)]) -> Verdict {
-    let Members { missing, lost_data, full, drained, .. } = members;
+pub fn summarize(members: &MemberHealth, keyspaces: &[(&Keyspace, Margins)]) -> HealthSummary {
+    let MemberHealth { missing, lost_data, full, drained, .. } = members;
     let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
-    let is_well = missing.is_empty() && lost_data.is_empty() && full.is_empty();
-    let level = match is_well && drained.is_empty() {
-        _ if is_critical => Level::Critical,
-        true => Level::Ok,
-        false => Level::Degraded,
+    let is_healthy = missing.is_empty() && lost_data.is_empty() && full.is_empty();
+    let level = match is_healthy && drained.is_empty() {
+        _ if is_critical => Severity::Critical,
+        true => Severity::Ok,
+        false => Severity::Degraded,
     };
-    Verdict { level, headline: headline(members), impact: impact(keyspaces), next: next(members) }
+    HealthSummary {
+        severity: level,
+        headline: headline(members),
+        impact: impact(keyspaces),
+        next: next_command(members),
+    }
 }
 
-fn headline(members: &Members) -> String {
-    let Members { missing, lost_data, full, drained, .. } = members;
-    let one = |m: &Missing| match m.known {
-        true => format!("{} down {}", m.name, duration(m.for_ms)),
-        false => format!("{} not seen for {}", m.name, duration(m.for_ms)),
+fn headline(members: &MemberHealth) -> String {
+    let MemberHealth { missing, lost_data, full, drained, .. } = members;
+    let one = |m: &MissingMember| match m.was_seen {
+        true => format!("{} down {}", m.name, format_duration(m.for_ms)),
+        false => format!("{} not seen for {}", m.name, format_duration(m.for_ms)),
     };
     let missing: Vec<String> = missing.iter().map(one).collect();
     let lost = "lost data and is excluded from read quorums until it is in sync";
     let parts = [
-        some_of(&missing, "", ""),
+        format_names(&missing, "", ""),
         (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),
-        some_of(full, " rejects puts because its disk is full", " reject puts because their disks are full"),
-        some_of(drained, " is drained and rejects client requests", " are drained and reject client requests"),
+        format_names(
+            full,
+            " rejects puts because its disk is full",
+            " reject puts because their disks are full",
+        ),
+        format_names(
+            drained,
+            " is drained and rejects client requests",
+            " are drained and reject client requests",
+        ),
     ];
     match parts.into_iter().flatten().collect::<Vec<String>>() {
         none if none.is_empty() && members.count == 1 => "the only node is up".into(),
@@ -128,12 +144,12 @@ fn headline(members: &Members) -> String {
 
 /// Formats the first two names and the count of the rest, followed by the singular or plural
 /// suffix.
-fn some_of(names: &[String], of_one: &str, of_several: &str) -> Option<String> {
+fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
     match names {
         [] => None,
-        [a] => Some(format!("{a}{of_one}")),
-        [a, b] => Some(format!("{a} and {b}{of_several}")),
-        [a, b, rest @ ..] => Some(format!("{a}, {b} and {} more{of_several}", rest.len())),
+        [a] => Some(format!("{a}{singular}")),
+        [a, b] => Some(format!("{a} and {b}{plural}")),
+        [a, b, rest @ ..] => Some(format!("{a}, {b} and {} more{plural}", rest.len())),
     }
 }
 
@@ -149,7 +165,7 @@ fn impact(keyspaces: &[(&Keyspace, Margins)]) -> String {
     let (gets, puts) = (word(|m| m.gets_fail), word(|m| m.puts_fail));
     let mut parts = vec![format!("reads {gets}, writes {puts}")];
     for (keyspace, m) in keyspaces {
-        let (quorum, all) = (quorum(keyspace), m.partitions);
+        let (quorum, all) = (format_quorum(keyspace), m.partitions);
         if m.gets_fail > 0 {
             parts.push(format!("{quorum} fails gets in {}/{all} partitions", m.gets_fail));
         }
@@ -167,17 +183,17 @@ fn impact(keyspaces: &[(&Keyspace, Margins)]) -> String {
     parts.join("; ")
 }
 
-fn quorum(keyspace: &Keyspace) -> String {
+fn format_quorum(keyspace: &Keyspace) -> String {
     let mode = match (keyspace.conflicts, keyspace.mode) {
-        (Conflicts::Never, _) => " linearizable",
+        (ConflictPolicy::Linearizable, _) => " linearizable",
         (_, Mode::Strict) => " strict",
         (_, Mode::Sloppy) => "",
     };
     format!("{} (N{} R{} W{}{mode})", keyspace.name, keyspace.n, keyspace.r, keyspace.w)
 }
 
-fn next(members: &Members) -> String {
-    let Members { missing, lost_data, full, drained, .. } = members;
+fn next_command(members: &MemberHealth) -> String {
+    let MemberHealth { missing, lost_data, full, drained, .. } = members;
     match (missing.as_slice(), drained.as_slice(), full.as_slice()) {
         ([one], ..) => format!("kvctl nodes show {}", one.name),
         ([_, _, ..], ..) => "kvctl nodes list".into(),
@@ -189,14 +205,14 @@ fn next(members: &Members) -> String {
 }
 
 /// Formats a duration compactly, such as `850ms`, `12s`, `3m12s`, `2h05m` or `4d03h`.
-pub fn duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     proto_base::duration::format(std::time::Duration::from_millis(ms))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::availability::Answers;
+    use crate::health::availability::RequestAvailability;
 
     fn keyspace(name: &str, r: u8, w: u8) -> Keyspace {
         let mode = Mode::Strict;
@@ -207,58 +223,63 @@ mod tests {
             w,
             mode,
             compression: None,
-            conflicts: Conflicts::Siblings,
+            conflicts: ConflictPolicy::Siblings,
             group_by: None,
             ttl_ms: 0,
             ttl_max_ms: 0,
             value_bytes_max: 1024,
             stamp: 1,
             generation: 0,
-            made_as: None,
+            original_name: None,
         }
     }
 
     /// Returns the margins for partitions in which `live` replicas accept puts and `readable`
     /// replicas serve gets.
-    fn of(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> Margins {
+    fn margins_for(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> Margins {
         let answers = |there: u8, needed: u8| {
             let spare = i32::from(there) - i32::from(needed);
-            Answers { fail: spare < 0 && keyspace.mode == Mode::Strict, spare }
+            RequestAvailability { fail: spare < 0 && keyspace.mode == Mode::Strict, spare }
         };
-        let service = |(live, readable): (&u8, &u8)| Service {
+        let service = |(live, readable): (&u8, &u8)| PartitionAvailability {
             gets: answers(*readable, keyspace.r),
             puts: answers(*live, keyspace.w),
         };
         margins(keyspace, live.iter().zip(readable).map(service))
     }
 
-    fn missing(names: &[(&str, u64)]) -> Members {
-        let missing = |(name, for_ms): &(&str, u64)| Missing {
+    fn missing(names: &[(&str, u64)]) -> MemberHealth {
+        let missing = |(name, for_ms): &(&str, u64)| MissingMember {
             name: (*name).into(),
             for_ms: *for_ms,
-            known: true,
+            was_seen: true,
         };
-        Members { count: 5, missing: names.iter().map(missing).collect(), ..Members::default() }
+        MemberHealth {
+            count: 5,
+            missing: names.iter().map(missing).collect(),
+            ..MemberHealth::default()
+        }
     }
 
     #[test]
-    fn a_healthy_cluster_has_nothing_to_do() {
+    fn healthy_cluster_needs_no_action() {
         let default = keyspace("default", 2, 2);
-        let members = Members { count: 3, ..Members::default() };
-        let verdict = verdict(&members, &[(&default, of(&default, &[3; 256], &[3; 256]))]);
-        assert_eq!(verdict.level, Level::Ok);
+        let members = MemberHealth { count: 3, ..MemberHealth::default() };
+        let verdict =
+            summarize(&members, &[(&default, margins_for(&default, &[3; 256], &[3; 256]))]);
+        assert_eq!(verdict.severity, Severity::Ok);
         assert_eq!(verdict.headline, "all 3 nodes up");
         assert_eq!(verdict.impact, "reads ok, writes ok");
         assert_eq!(verdict.next, "");
     }
 
     #[test]
-    fn one_node_down_costs_margin() {
+    fn one_node_down_reduces_margin() {
         let default = keyspace("default", 2, 2);
-        let margins = of(&default, &[3, 2, 2, 3], &[3, 2, 2, 3]);
-        assert_eq!(margins.least, (1, 0));
-        let verdict = verdict(&missing(&[("n2", 192_000)]), &[(&default, margins)]);
-        assert_eq!(verdict.level, Level::Degraded);
+        let margins = margins_for(&default, &[3, 2, 2, 3], &[3, 2, 2, 3]);
+        assert_eq!(margins.worst_partition, (1, 0));
+        let verdict = summarize(&missing(&[("n2", 192_000)]), &[(&default, margins)]);
+        assert_eq!(verdict.severity, Severity::Degraded);
         assert_eq!(verdict.headline, "n2 down 3m12s");
         let impact =
             "reads ok, writes ok; default (N3 R2 W2 strict) has 2/4 partitions with margin 0";
@@ -268,10 +289,10 @@ mod tests {
     #[test]
     fn a_keyspace_below_its_quorum_is_critical() {
         let billing = keyspace("billing", 2, 3);
-        let margins = of(&billing, &[3, 2], &[3, 2]);
+        let margins = margins_for(&billing, &[3, 2], &[3, 2]);
         let both = missing(&[("n2", 500), ("n3", 61_000)]);
-        let verdict = verdict(&both, &[(&billing, margins)]);
-        assert_eq!(verdict.level, Level::Critical);
+        let verdict = summarize(&both, &[(&billing, margins)]);
+        assert_eq!(verdict.severity, Severity::Critical);
         assert_eq!(verdict.headline, "n2 down 500ms and n3 down 1m01s");
         assert!(verdict.impact.starts_with("reads ok, writes FAIL in part"), "{}", verdict.impact);
         assert!(verdict.impact.contains("billing (N3 R2 W3 strict) fails puts in 1/2 partitions"));
@@ -279,12 +300,15 @@ mod tests {
     }
 
     #[test]
-    fn fallbacks_that_serve_are_no_failure_and_are_told_of() {
+    fn use_of_fallbacks_is_reported_as_degraded() {
         let sloppy = Keyspace { mode: Mode::Sloppy, ..keyspace("default", 2, 2) };
-        let margins = of(&sloppy, &[3, 1, 2], &[3, 1, 2]);
-        assert_eq!((margins.by_fallbacks, margins.no_margin, margins.least), (1, 1, (1, -1)));
-        let verdict = verdict(&missing(&[("n2", 500), ("n3", 500)]), &[(&sloppy, margins)]);
-        assert_eq!(verdict.level, Level::Degraded);
+        let margins = margins_for(&sloppy, &[3, 1, 2], &[3, 1, 2]);
+        assert_eq!(
+            (margins.by_fallbacks, margins.no_margin, margins.worst_partition),
+            (1, 1, (1, -1))
+        );
+        let verdict = summarize(&missing(&[("n2", 500), ("n3", 500)]), &[(&sloppy, margins)]);
+        assert_eq!(verdict.severity, Severity::Degraded);
         let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, where \
              gets may miss the latest write and scans may miss keys; default (N3 R2 W2) has 1/3 \
              partitions with margin 0";
@@ -294,38 +318,45 @@ mod tests {
     #[test]
     fn a_node_that_lost_data_counts_in_puts_and_not_in_strict_gets() {
         let strict = keyspace("billing", 2, 2);
-        let can = of(&strict, &[3, 2], &[2, 1]);
+        let can = margins_for(&strict, &[3, 2], &[2, 1]);
         assert_eq!((can.gets_fail, can.puts_fail, can.no_margin), (1, 0, 1));
         let default = keyspace("default", 2, 2);
         let lost_data = vec!["n2".to_owned()];
-        let members = Members { count: 3, lost_data, ..Members::default() };
-        let verdict = verdict(&members, &[(&default, of(&default, &[3], &[2]))]);
-        assert_eq!(verdict.level, Level::Degraded);
-        assert_eq!(verdict.headline, "n2 lost data and is excluded from read quorums until it is in sync");
+        let members = MemberHealth { count: 3, lost_data, ..MemberHealth::default() };
+        let verdict = summarize(&members, &[(&default, margins_for(&default, &[3], &[2]))]);
+        assert_eq!(verdict.severity, Severity::Degraded);
+        assert_eq!(
+            verdict.headline,
+            "n2 lost data and is excluded from read quorums until it is in sync"
+        );
     }
 
     #[test]
-    fn a_full_disk_and_drained_nodes_are_told_of_and_what_nobody_takes_fails() {
+    fn full_disks_and_drained_nodes_are_reported() {
         let default = keyspace("default", 2, 2);
         let full = vec!["n2".to_owned()];
-        let members = Members { count: 3, full, ..Members::default() };
-        let one_full = verdict(&members, &[(&default, of(&default, &[2; 4], &[3; 4]))]);
-        assert_eq!(one_full.level, Level::Degraded);
+        let members = MemberHealth { count: 3, full, ..MemberHealth::default() };
+        let one_full = summarize(&members, &[(&default, margins_for(&default, &[2; 4], &[3; 4]))]);
+        assert_eq!(one_full.severity, Severity::Degraded);
         assert_eq!(one_full.headline, "n2 rejects puts because its disk is full");
         assert_eq!(one_full.next, "kvctl nodes show n2");
         let drained = ["n1", "n2", "n3"].map(str::to_owned).into();
-        let members = Members { count: 3, drained, ..Members::default() };
-        let all_drained = verdict(&members, &[(&default, of(&default, &[1; 4], &[1; 4]))]);
-        assert_eq!(all_drained.level, Level::Critical);
-        assert_eq!(all_drained.headline, "n1, n2 and 1 more are drained and reject client requests");
+        let members = MemberHealth { count: 3, drained, ..MemberHealth::default() };
+        let all_drained =
+            summarize(&members, &[(&default, margins_for(&default, &[1; 4], &[1; 4]))]);
+        assert_eq!(all_drained.severity, Severity::Critical);
+        assert_eq!(
+            all_drained.headline,
+            "n1, n2 and 1 more are drained and reject client requests"
+        );
         assert!(all_drained.impact.starts_with("reads FAIL, writes FAIL; "), "{all_drained:?}");
         let next = "kvctl nodes undrain n1";
         assert_eq!(all_drained.next, next);
     }
 
     #[test]
-    fn durations_are_short() {
-        let all = [850, 12_000, 192_000, 7_500_000, 356_400_000].map(duration);
+    fn durations_are_formatted_compactly() {
+        let all = [850, 12_000, 192_000, 7_500_000, 356_400_000].map(format_duration);
         assert_eq!(all, ["850ms", "12s", "3m12s", "2h05m", "4d03h"]);
     }
 }

@@ -133,11 +133,11 @@ impl Announcements {
     /// Records an announcement unless a later one is known. Returns whether anything changed.
     pub fn merge(&mut self, member: Uid, announcement: Announcement) -> bool {
         let known = self.0.get(&member);
-        let is_news = known.is_none_or(|known| known.precedence() < announcement.precedence());
-        if is_news {
+        let is_newer = known.is_none_or(|known| known.precedence() < announcement.precedence());
+        if is_newer {
             self.0.insert(member, announcement);
         }
-        is_news
+        is_newer
     }
 
     /// Returns a member's announcement, unless the member has restarted since and may be running
@@ -169,7 +169,10 @@ impl Announcements {
             }
         }
         let hash: [u8; 32] = hash.finalize().into();
-        u64::from_be_bytes(*hash.first_chunk().expect("a SHA-256 digest should have at least 8 bytes")).max(1)
+        u64::from_be_bytes(
+            *hash.first_chunk().expect("a SHA-256 digest should have at least 8 bytes"),
+        )
+        .max(1)
     }
 }
 
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_announce_nothing_are_told_apart_by_their_heartbeats() {
+    fn releases_without_announcements_are_distinguished_by_heartbeats() {
         assert_eq!(Level::from_heartbeat(0, false), Level::FIRST);
         assert_eq!(Level::from_heartbeat(0, true), Level::UNANNOUNCED);
         assert_eq!(Level::from_heartbeat(3, false), Level(3));
@@ -229,7 +232,11 @@ mod tests {
     fn a_rollback_replaces_the_earlier_announcement() {
         let mut known = Announcements::default();
         assert!(known.merge(Uid(1), announcement(5, 3)));
-        assert_eq!(known.current(Uid(1), 6), None, "the member has restarted since its announcement");
+        assert_eq!(
+            known.current(Uid(1), 6),
+            None,
+            "the member has restarted since its announcement"
+        );
         assert!(known.merge(Uid(1), announcement(6, 2)));
         assert!(!known.merge(Uid(1), announcement(5, 3)));
         assert_eq!(known.current(Uid(1), 6), Some(&announcement(6, 2)));

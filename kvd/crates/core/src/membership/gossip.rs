@@ -12,36 +12,36 @@ use std::fmt;
 /// The maximum size of a gossip packet, in bytes.
 pub const PACKET_BYTES_MAX: usize = 1400;
 
-const NAME_BYTES: usize = 16 + 8 + 4;
-const MEMBER_BYTES: usize = NAME_BYTES + 2 + 1;
+const IDENTITY_BYTES: usize = 16 + 8 + 4;
+const MEMBER_BYTES: usize = IDENTITY_BYTES + 2 + 1;
 
 /// The identity of a member in gossip. In SWIM, an identity that is declared down stays down, so a
 /// returning member needs a new one. A restart increments `start`; a member that was only
 /// unreachable increments `rejoins`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Name {
+pub struct GossipIdentity {
     /// The member's node ID.
     pub uid: Uid,
     /// The member's start count; 0 if the member is known only from the layout.
     pub start: u64,
     /// The number of times the member has rejoined since that start after being wrongly declared
     /// down.
-    pub returned: u32,
+    pub rejoins: u32,
 }
 
-impl Name {
+impl GossipIdentity {
     /// Returns the identity used for a member before first contact. Any other identity of the
     /// member supersedes it.
-    pub fn unmet(uid: Uid) -> Self {
-        Self { uid, start: 0, returned: 0 }
+    pub fn placeholder(uid: Uid) -> Self {
+        Self { uid, start: 0, rejoins: 0 }
     }
 }
 
-impl Identity for Name {
+impl Identity for GossipIdentity {
     type Addr = Uid;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { returned: self.returned.checked_add(1)?, ..*self })
+        Some(Self { rejoins: self.rejoins.checked_add(1)?, ..*self })
     }
 
     fn addr(&self) -> Uid {
@@ -49,62 +49,65 @@ impl Identity for Name {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        (self.start, self.returned) > (adversary.start, adversary.returned)
+        (self.start, self.rejoins) > (adversary.start, adversary.rejoins)
     }
 }
 
 /// Encodes and decodes gossip packets.
 #[derive(Clone, Copy, Debug)]
-pub struct Packets;
+pub struct PacketCodec;
 
 /// The error returned when a packet is malformed or its buffer is too small.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Malformed;
+pub struct MalformedPacket;
 
-impl fmt::Display for Malformed {
+impl fmt::Display for MalformedPacket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("gossip packet is malformed or its buffer is too small")
     }
 }
 
-impl std::error::Error for Malformed {}
+impl std::error::Error for MalformedPacket {}
 
-impl Codec<Name> for Packets {
-    type Error = Malformed;
+impl Codec<GossipIdentity> for PacketCodec {
+    type Error = MalformedPacket;
 
     fn encode_header(
         &mut self,
-        header: &Header<Name>,
+        header: &Header<GossipIdentity>,
         mut buf: impl BufMut,
-    ) -> Result<(), Malformed> {
-        if buf.remaining_mut() < 2 * NAME_BYTES + 2 + 1 + NAME_BYTES + 1 {
-            return Err(Malformed);
+    ) -> Result<(), MalformedPacket> {
+        if buf.remaining_mut() < 2 * IDENTITY_BYTES + 2 + 1 + IDENTITY_BYTES + 1 {
+            return Err(MalformedPacket);
         }
-        put_name(&mut buf, &header.src);
+        put_identity(&mut buf, &header.src);
         buf.put_u16(header.src_incarnation);
-        put_name(&mut buf, &header.dst);
+        put_identity(&mut buf, &header.dst);
         put_message(&mut buf, &header.message);
         Ok(())
     }
 
-    fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Name>, Malformed> {
+    fn decode_header(
+        &mut self,
+        mut buf: impl Buf,
+    ) -> Result<Header<GossipIdentity>, MalformedPacket> {
         Ok(Header {
-            src: get_name(&mut buf)?,
-            src_incarnation: buf.try_get_u16().map_err(|_| Malformed)?,
-            dst: get_name(&mut buf)?,
+            src: get_identity(&mut buf)?,
+            src_incarnation: buf.try_get_u16().map_err(|_| MalformedPacket)?,
+            dst: get_identity(&mut buf)?,
             message: get_message(&mut buf)?,
         })
     }
 
     fn encode_member(
         &mut self,
-        member: &foca::Member<Name>,
+        member: &foca::Member<GossipIdentity>,
         mut buf: impl BufMut,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), MalformedPacket> {
         if buf.remaining_mut() < MEMBER_BYTES {
-            return Err(Malformed);
+            return Err(MalformedPacket);
         }
-        put_name(&mut buf, member.id());
+        put_identity(&mut buf, member.id());
         buf.put_u16(member.incarnation());
         buf.put_u8(match member.state() {
             State::Alive => 0,
@@ -114,34 +117,37 @@ impl Codec<Name> for Packets {
         Ok(())
     }
 
-    fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Name>, Malformed> {
-        let name = get_name(&mut buf)?;
-        let incarnation = buf.try_get_u16().map_err(|_| Malformed)?;
+    fn decode_member(
+        &mut self,
+        mut buf: impl Buf,
+    ) -> Result<foca::Member<GossipIdentity>, MalformedPacket> {
+        let name = get_identity(&mut buf)?;
+        let incarnation = buf.try_get_u16().map_err(|_| MalformedPacket)?;
         let state = match buf.try_get_u8() {
             Ok(0) => State::Alive,
             Ok(1) => State::Suspect,
             Ok(2) => State::Down,
-            _ => return Err(Malformed),
+            _ => return Err(MalformedPacket),
         };
         Ok(foca::Member::new(name, incarnation, state))
     }
 }
 
-fn put_name(buf: &mut impl BufMut, name: &Name) {
+fn put_identity(buf: &mut impl BufMut, name: &GossipIdentity) {
     buf.put_u128(name.uid.0);
     buf.put_u64(name.start);
-    buf.put_u32(name.returned);
+    buf.put_u32(name.rejoins);
 }
 
-fn get_name(buf: &mut impl Buf) -> Result<Name, Malformed> {
-    Ok(Name {
-        uid: Uid(buf.try_get_u128().map_err(|_| Malformed)?),
-        start: buf.try_get_u64().map_err(|_| Malformed)?,
-        returned: buf.try_get_u32().map_err(|_| Malformed)?,
+fn get_identity(buf: &mut impl Buf) -> Result<GossipIdentity, MalformedPacket> {
+    Ok(GossipIdentity {
+        uid: Uid(buf.try_get_u128().map_err(|_| MalformedPacket)?),
+        start: buf.try_get_u64().map_err(|_| MalformedPacket)?,
+        rejoins: buf.try_get_u32().map_err(|_| MalformedPacket)?,
     })
 }
 
-fn put_message(buf: &mut impl BufMut, message: &Message<Name>) {
+fn put_message(buf: &mut impl BufMut, message: &Message<GossipIdentity>) {
     let (kind, number, third) = match message {
         Message::Ping(number) => (0, Some(number), None),
         Message::Ack(number) => (1, Some(number), None),
@@ -160,42 +166,42 @@ fn put_message(buf: &mut impl BufMut, message: &Message<Name>) {
         buf.put_u8(*number);
     }
     if let Some(third) = third {
-        put_name(buf, third);
+        put_identity(buf, third);
     }
 }
 
-fn get_message(buf: &mut impl Buf) -> Result<Message<Name>, Malformed> {
-    let kind = buf.try_get_u8().map_err(|_| Malformed)?;
-    let mut number = || buf.try_get_u8().map_err(|_| Malformed);
+fn get_message(buf: &mut impl Buf) -> Result<Message<GossipIdentity>, MalformedPacket> {
+    let kind = buf.try_get_u8().map_err(|_| MalformedPacket)?;
+    let mut number = || buf.try_get_u8().map_err(|_| MalformedPacket);
     Ok(match kind {
         0 => Message::Ping(number()?),
         1 => Message::Ack(number()?),
-        2 => Message::PingReq { probe_number: number()?, target: get_name(buf)? },
-        3 => Message::IndirectPing { probe_number: number()?, origin: get_name(buf)? },
-        4 => Message::IndirectAck { probe_number: number()?, target: get_name(buf)? },
-        5 => Message::ForwardedAck { probe_number: number()?, origin: get_name(buf)? },
+        2 => Message::PingReq { probe_number: number()?, target: get_identity(buf)? },
+        3 => Message::IndirectPing { probe_number: number()?, origin: get_identity(buf)? },
+        4 => Message::IndirectAck { probe_number: number()?, target: get_identity(buf)? },
+        5 => Message::ForwardedAck { probe_number: number()?, origin: get_identity(buf)? },
         6 => Message::Announce,
         7 => Message::Feed,
         8 => Message::Gossip,
         9 => Message::Broadcast,
         10 => Message::TurnUndead,
-        _ => return Err(Malformed),
+        _ => return Err(MalformedPacket),
     })
 }
 
 /// Validates a packet received from `from` and returns it without the updates about non-members.
 /// Fails if the packet is malformed, names a different sender, or is an indirect probe that
 /// involves a non-member.
-pub fn admit(
+pub fn sanitize(
     packet: &[u8],
     from: Uid,
     is_member: impl Fn(Uid) -> bool,
-) -> Result<Vec<u8>, Malformed> {
+) -> Result<Vec<u8>, MalformedPacket> {
     if packet.len() > PACKET_BYTES_MAX {
-        return Err(Malformed);
+        return Err(MalformedPacket);
     }
     let mut rest = packet;
-    let header = Packets.decode_header(&mut rest)?;
+    let header = PacketCodec.decode_header(&mut rest)?;
     let third = match &header.message {
         Message::PingReq { target: third, .. }
         | Message::IndirectPing { origin: third, .. }
@@ -204,25 +210,25 @@ pub fn admit(
         _ => None,
     };
     if header.src.uid != from || !third.is_none_or(&is_member) {
-        return Err(Malformed);
+        return Err(MalformedPacket);
     }
     let mut admitted = packet[..packet.len() - rest.len()].to_vec();
     if rest.is_empty() {
         return Ok(admitted);
     }
-    let told = rest.try_get_u16().map_err(|_| Malformed)?;
+    let received = rest.try_get_u16().map_err(|_| MalformedPacket)?;
     let mut members = Vec::new();
-    for _ in 0..told {
-        let member = Packets.decode_member(&mut rest)?;
+    for _ in 0..received {
+        let member = PacketCodec.decode_member(&mut rest)?;
         if is_member(member.id().uid) {
             members.push(member);
         }
     }
     if !rest.is_empty() {
-        return Err(Malformed);
+        return Err(MalformedPacket);
     }
     admitted.put_u16(members.len() as u16);
-    members.iter().try_for_each(|member| Packets.encode_member(member, &mut admitted))?;
+    members.iter().try_for_each(|member| PacketCodec.encode_member(member, &mut admitted))?;
     Ok(admitted)
 }
 
@@ -231,22 +237,22 @@ mod tests {
     use super::*;
     use foca::Member;
 
-    fn name(uid: u128) -> Name {
-        Name { uid: Uid(uid), start: 7, returned: 1 }
+    fn identity(uid: u128) -> GossipIdentity {
+        GossipIdentity { uid: Uid(uid), start: 7, rejoins: 1 }
     }
 
-    fn packet(message: Message<Name>, members: &[Member<Name>]) -> Vec<u8> {
+    fn packet(message: Message<GossipIdentity>, members: &[Member<GossipIdentity>]) -> Vec<u8> {
         let mut packet = Vec::new();
-        let header = Header { src: name(1), src_incarnation: 3, dst: name(2), message };
-        Packets.encode_header(&header, &mut packet).unwrap();
+        let header = Header { src: identity(1), src_incarnation: 3, dst: identity(2), message };
+        PacketCodec.encode_header(&header, &mut packet).unwrap();
         packet.put_u16(members.len() as u16);
-        members.iter().for_each(|member| Packets.encode_member(member, &mut packet).unwrap());
+        members.iter().for_each(|member| PacketCodec.encode_member(member, &mut packet).unwrap());
         packet
     }
 
     #[test]
-    fn packets_come_back_as_they_were() {
-        let (origin, target) = (name(3), name(3));
+    fn packets_round_trip() {
+        let (origin, target) = (identity(3), identity(3));
         let probe_number = 9;
         for message in [
             Message::Ping(200),
@@ -262,48 +268,60 @@ mod tests {
             Message::TurnUndead,
         ] {
             let packet = packet(message.clone(), &[]);
-            let header = Packets.decode_header(&packet[..]).unwrap();
-            assert_eq!((header.src, header.dst, header.message), (name(1), name(2), message));
+            let header = PacketCodec.decode_header(&packet[..]).unwrap();
+            assert_eq!(
+                (header.src, header.dst, header.message),
+                (identity(1), identity(2), message)
+            );
         }
         for state in [State::Alive, State::Suspect, State::Down] {
-            let (member, mut bytes) = (Member::new(name(5), 70, state), Vec::new());
-            Packets.encode_member(&member, &mut bytes).unwrap();
+            let (member, mut bytes) = (Member::new(identity(5), 70, state), Vec::new());
+            PacketCodec.encode_member(&member, &mut bytes).unwrap();
             assert_eq!(bytes.len(), MEMBER_BYTES);
-            assert_eq!(Packets.decode_member(&bytes[..]), Ok(member));
+            assert_eq!(PacketCodec.decode_member(&bytes[..]), Ok(member));
         }
     }
 
     #[test]
-    fn what_is_said_of_strangers_is_left_out() {
-        let members = [Member::alive(name(2)), Member::alive(name(66)), Member::down(name(3))];
+    fn updates_about_non_members_are_dropped() {
+        let members =
+            [Member::alive(identity(2)), Member::alive(identity(66)), Member::down(identity(3))];
         let is_member = |uid: Uid| uid.0 < 10;
-        let told = packet(Message::Gossip, &members);
+        let received = packet(Message::Gossip, &members);
         let kept = [members[0].clone(), members[2].clone()];
-        assert_eq!(admit(&told, Uid(1), is_member), Ok(packet(Message::Gossip, &kept)));
-        assert_eq!(admit(&told, Uid(2), is_member), Err(Malformed), "a packet with a different sender should be rejected");
-        let about = Message::PingReq { target: name(66), probe_number: 1 };
-        assert_eq!(admit(&packet(about, &[]), Uid(1), is_member), Err(Malformed));
+        assert_eq!(sanitize(&received, Uid(1), is_member), Ok(packet(Message::Gossip, &kept)));
+        assert_eq!(
+            sanitize(&received, Uid(2), is_member),
+            Err(MalformedPacket),
+            "a packet with a different sender should be rejected"
+        );
+        let about = Message::PingReq { target: identity(66), probe_number: 1 };
+        assert_eq!(sanitize(&packet(about, &[]), Uid(1), is_member), Err(MalformedPacket));
     }
 
     #[test]
-    fn a_packet_cut_short_or_too_long_is_refused() {
-        let whole = packet(Message::Gossip, &[Member::alive(name(2)), Member::down(name(3))]);
+    fn truncated_or_oversized_packet_is_rejected() {
+        let whole =
+            packet(Message::Gossip, &[Member::alive(identity(2)), Member::down(identity(3))]);
         let header = whole.len() - 2 - 2 * MEMBER_BYTES;
         for end in (0..whole.len()).filter(|end| *end != header) {
-            assert_eq!(admit(&whole[..end], Uid(1), |_| true), Err(Malformed), "{end}");
+            assert_eq!(sanitize(&whole[..end], Uid(1), |_| true), Err(MalformedPacket), "{end}");
         }
         let long = [whole.clone(), vec![0]].concat();
-        assert_eq!(admit(&long, Uid(1), |_| true), Err(Malformed));
-        assert_eq!(admit(&vec![0; PACKET_BYTES_MAX + 1], Uid(1), |_| true), Err(Malformed));
+        assert_eq!(sanitize(&long, Uid(1), |_| true), Err(MalformedPacket));
+        assert_eq!(
+            sanitize(&vec![0; PACKET_BYTES_MAX + 1], Uid(1), |_| true),
+            Err(MalformedPacket)
+        );
     }
 
     #[test]
-    fn a_later_start_and_then_a_later_return_is_the_name_that_stays() {
-        let before = name(1);
+    fn identity_conflict_is_won_by_later_start_then_later_rejoin() {
+        let before = identity(1);
         let returned = before.renew().unwrap();
-        let restarted = Name { start: 8, returned: 0, ..before };
+        let restarted = GossipIdentity { start: 8, rejoins: 0, ..before };
         assert!(returned.win_addr_conflict(&before) && restarted.win_addr_conflict(&returned));
-        assert!(before.win_addr_conflict(&Name::unmet(Uid(1))));
+        assert!(before.win_addr_conflict(&GossipIdentity::placeholder(Uid(1))));
         assert!(!before.win_addr_conflict(&returned));
     }
 }

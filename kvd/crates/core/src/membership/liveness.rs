@@ -12,32 +12,32 @@
 
 /// The time after which an unresponsive suspect that has not refuted the suspicion is declared
 /// down.
-pub const DECLARED_AFTER_MS: u64 = 2_500;
+pub const SUSPICION_TIMEOUT_MS: u64 = 2_500;
 
 /// The time allowed for the first connection to a member after monitoring begins. After that, the
 /// member is suspected.
-pub const FIRST_LINK_WITHIN_MS: u64 = 1_000;
+pub const FIRST_LINK_TIMEOUT_MS: u64 = 1_000;
 
 /// The time without a connection to any other member after which this node stops relying on others
 /// to vouch for a member.
-pub const UNWITNESSED_AFTER_MS: u64 = 1_000;
+pub const NO_WITNESS_TIMEOUT_MS: u64 = 1_000;
 
 /// The time for which gossip must report a down or unknown member as alive before it counts as up
 /// without a direct connection. A returning node is usually connected sooner, and can then serve
 /// requests as well.
-pub const HEARSAY_AFTER_MS: u64 = 500;
+pub const INDIRECT_UP_DELAY_MS: u64 = 500;
 
 /// The interval between announcements to a responsive member that gossip considers down or unknown.
 /// From the announcement, the member learns how it is regarded and renews its identity.
-pub const GREETED_EVERY_MS: u64 = 500;
+pub const ANNOUNCE_INTERVAL_MS: u64 = 500;
 
 /// A gap between observations of at least this length means that this node was paused or starved of
 /// CPU. Silence from other nodes during the gap is not evidence of failure.
-pub const AWAY_AFTER_MS: u64 = 1_000;
+pub const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// The state of a member according to gossip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Gossip {
+pub enum GossipState {
     /// The member refuted the last suspicion or was never suspected.
     Alive,
     /// Some node cannot reach the member, and the member has not refuted the suspicion yet.
@@ -62,7 +62,7 @@ pub enum State {
 
 impl State {
     /// Maps `Suspect` to `Up`, because a suspect counts as up until it is declared down.
-    pub fn settled(self) -> Self {
+    pub fn suspect_as_up(self) -> Self {
         match self {
             Self::Suspect => Self::Up,
             other => other,
@@ -72,22 +72,22 @@ impl State {
 
 /// An action that the caller must take for a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step {
+pub enum LivenessAction {
     /// Gossip that the member is suspect.
-    Accuse,
+    Suspect,
     /// Gossip that the member is down.
-    Declare,
+    DeclareDown,
     /// Announce this node to the member and learn the member's current identity.
-    Greet,
+    Announce,
 }
 
 /// The evidence about a member's liveness at one point in time.
 #[derive(Clone, Copy, Debug)]
-pub struct Look {
+pub struct Observation {
     /// The member's state according to gossip.
-    pub gossip: Gossip,
+    pub gossip: GossipState,
     /// Whether the member has been seen directly or through gossip, rather than only in the layout.
-    pub met: bool,
+    pub seen: bool,
     /// Whether the member responds to this node's calls.
     pub linked: bool,
     /// Whether this node is connected to another member that could vouch for this one.
@@ -98,41 +98,41 @@ pub struct Look {
 
 /// Tracks the liveness of one member.
 #[derive(Clone, Debug)]
-pub struct Watch {
+pub struct LivenessMonitor {
     state: State,
     linked: bool,
     /// The time of the last observation. All times in this struct are monotonic milliseconds.
-    looked_ms: u64,
+    observed_ms: u64,
     /// The time from which the member is suspected if it is not connected.
-    accused_from_ms: u64,
-    accusation: Accusation,
+    suspect_from_ms: u64,
+    suspicion: Suspicion,
     /// The time since which gossip has reported the member as alive.
     alive_ms: Option<u64>,
     /// The time since which no other member has been connected.
     unwitnessed_ms: Option<u64>,
-    greeted_ms: Option<u64>,
+    announced_ms: Option<u64>,
 }
 
 /// The progress of this node's own suspicion since the link broke.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Accusation {
+enum Suspicion {
     None,
     Raised { at_ms: u64 },
-    Contradicted,
+    Refuted,
 }
 
-impl Watch {
+impl LivenessMonitor {
     /// Starts monitoring a member at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             state: State::default(),
             linked: false,
-            looked_ms: now_ms,
-            accused_from_ms: now_ms + FIRST_LINK_WITHIN_MS,
-            accusation: Accusation::None,
+            observed_ms: now_ms,
+            suspect_from_ms: now_ms + FIRST_LINK_TIMEOUT_MS,
+            suspicion: Suspicion::None,
             alive_ms: None,
             unwitnessed_ms: None,
-            greeted_ms: None,
+            announced_ms: None,
         }
     }
 
@@ -142,93 +142,101 @@ impl Watch {
     }
 
     /// Updates the state from an observation and returns the action to take, if any.
-    pub fn look(&mut self, look: Look) -> Option<Step> {
-        let Look { gossip, linked, now_ms, .. } = look;
-        self.forget_absence(now_ms);
+    pub fn observe(&mut self, observation: Observation) -> Option<LivenessAction> {
+        let Observation { gossip, linked, now_ms, .. } = observation;
+        self.compensate_for_pause(now_ms);
         let was_linked = std::mem::replace(&mut self.linked, linked);
         self.alive_ms = match gossip {
-            Gossip::Alive => self.alive_ms.or(Some(now_ms)),
+            GossipState::Alive => self.alive_ms.or(Some(now_ms)),
             _ => None,
         };
-        self.unwitnessed_ms = match look.witnessed {
+        self.unwitnessed_ms = match observation.witnessed {
             true => None,
             false => self.unwitnessed_ms.or(Some(now_ms)),
         };
         let step = match (was_linked, linked) {
             (_, true) => {
-                self.accusation = Accusation::None;
-                self.greeting(look, was_linked)
+                self.suspicion = Suspicion::None;
+                self.announce_if_due(observation, was_linked)
             }
             (true, false) => {
-                self.accused_from_ms = now_ms;
-                self.accuse(look)
+                self.suspect_from_ms = now_ms;
+                self.raise_suspicion(observation)
             }
-            (false, false) => self.pursue(look),
+            (false, false) => self.advance_suspicion(observation),
         };
-        self.state = self.conclude(look);
+        self.state = self.next_state(observation);
         step
     }
 
     /// Extends the deadlines by any period in which this node was paused and made no observations.
-    fn forget_absence(&mut self, now_ms: u64) {
-        let away_ms = now_ms.saturating_sub(self.looked_ms);
-        self.looked_ms = now_ms;
-        if away_ms < AWAY_AFTER_MS {
+    fn compensate_for_pause(&mut self, now_ms: u64) {
+        let paused_ms = now_ms.saturating_sub(self.observed_ms);
+        self.observed_ms = now_ms;
+        if paused_ms < PAUSE_THRESHOLD_MS {
             return;
         }
-        self.accused_from_ms += away_ms;
-        if let Accusation::Raised { at_ms } = &mut self.accusation {
-            *at_ms += away_ms;
+        self.suspect_from_ms += paused_ms;
+        if let Suspicion::Raised { at_ms } = &mut self.suspicion {
+            *at_ms += paused_ms;
         }
     }
 
-    fn greeting(&mut self, look: Look, was_linked: bool) -> Option<Step> {
-        let unknown = look.gossip == Gossip::Down || !look.met;
-        let long_ago = |at: u64| look.now_ms.saturating_sub(at) >= GREETED_EVERY_MS;
-        let due = !was_linked || (unknown && self.greeted_ms.is_none_or(long_ago));
+    fn announce_if_due(
+        &mut self,
+        observation: Observation,
+        was_linked: bool,
+    ) -> Option<LivenessAction> {
+        let unknown = observation.gossip == GossipState::Down || !observation.seen;
+        let long_ago = |at: u64| observation.now_ms.saturating_sub(at) >= ANNOUNCE_INTERVAL_MS;
+        let due = !was_linked || (unknown && self.announced_ms.is_none_or(long_ago));
         due.then(|| {
-            self.greeted_ms = Some(look.now_ms);
-            Step::Greet
+            self.announced_ms = Some(observation.now_ms);
+            LivenessAction::Announce
         })
     }
 
-    fn accuse(&mut self, look: Look) -> Option<Step> {
-        self.accusation = Accusation::Raised { at_ms: look.now_ms };
-        (look.gossip != Gossip::Down).then_some(Step::Accuse)
+    fn raise_suspicion(&mut self, observation: Observation) -> Option<LivenessAction> {
+        self.suspicion = Suspicion::Raised { at_ms: observation.now_ms };
+        (observation.gossip != GossipState::Down).then_some(LivenessAction::Suspect)
     }
 
-    fn pursue(&mut self, look: Look) -> Option<Step> {
-        let gone = |since: u64| look.now_ms.saturating_sub(since) >= UNWITNESSED_AFTER_MS;
-        match (self.accusation, look.gossip) {
-            (Accusation::None, _) if look.now_ms >= self.accused_from_ms => self.accuse(look),
-            (Accusation::Raised { at_ms }, Gossip::Suspect) => {
-                (look.now_ms.saturating_sub(at_ms) >= DECLARED_AFTER_MS).then_some(Step::Declare)
+    fn advance_suspicion(&mut self, observation: Observation) -> Option<LivenessAction> {
+        let gone = |since: u64| observation.now_ms.saturating_sub(since) >= NO_WITNESS_TIMEOUT_MS;
+        match (self.suspicion, observation.gossip) {
+            (Suspicion::None, _) if observation.now_ms >= self.suspect_from_ms => {
+                self.raise_suspicion(observation)
+            }
+            (Suspicion::Raised { at_ms }, GossipState::Suspect) => {
+                (observation.now_ms.saturating_sub(at_ms) >= SUSPICION_TIMEOUT_MS)
+                    .then_some(LivenessAction::DeclareDown)
             }
             // Other nodes can reach the member. From now on, it is up to them to suspect it.
-            (Accusation::Raised { .. }, Gossip::Alive) => {
-                self.accusation = Accusation::Contradicted;
+            (Suspicion::Raised { .. }, GossipState::Alive) => {
+                self.suspicion = Suspicion::Refuted;
                 None
             }
             // The nodes that vouched for the member are unreachable too, so only this node's
             // observation remains.
-            (Accusation::Contradicted, _) if self.unwitnessed_ms.is_some_and(gone) => {
-                self.accuse(look)
+            (Suspicion::Refuted, _) if self.unwitnessed_ms.is_some_and(gone) => {
+                self.raise_suspicion(observation)
             }
             _ => None,
         }
     }
 
-    fn conclude(&self, look: Look) -> State {
+    fn next_state(&self, observation: Observation) -> State {
         let absent = matches!(self.state, State::Unknown | State::Down);
-        let for_long = |since: u64| look.now_ms.saturating_sub(since) >= HEARSAY_AFTER_MS;
-        match look.gossip {
-            _ if look.linked => State::Up,
-            Gossip::Down => State::Down,
-            _ if !look.met => self.state,
-            Gossip::Suspect if absent => self.state,
-            Gossip::Suspect => State::Suspect,
-            Gossip::Alive if absent && !self.alive_ms.is_some_and(for_long) => self.state,
-            Gossip::Alive => State::Up,
+        let for_long =
+            |since: u64| observation.now_ms.saturating_sub(since) >= INDIRECT_UP_DELAY_MS;
+        match observation.gossip {
+            _ if observation.linked => State::Up,
+            GossipState::Down => State::Down,
+            _ if !observation.seen => self.state,
+            GossipState::Suspect if absent => self.state,
+            GossipState::Suspect => State::Suspect,
+            GossipState::Alive if absent && !self.alive_ms.is_some_and(for_long) => self.state,
+            GossipState::Alive => State::Up,
         }
     }
 }
@@ -239,25 +247,25 @@ mod tests {
 
     /// A monitor and the gossip state it observes. The monitor's own actions feed back into that
     /// state.
-    struct Scene {
-        watch: Watch,
-        gossip: Gossip,
-        met: bool,
+    struct Scenario {
+        monitor: LivenessMonitor,
+        gossip: GossipState,
+        seen: bool,
         linked: bool,
         witnessed: bool,
         now_ms: u64,
         /// The time origin for `steps` and `changes`.
         from_ms: u64,
-        steps: Vec<(u64, Step)>,
+        steps: Vec<(u64, LivenessAction)>,
         changes: Vec<(u64, State)>,
     }
 
-    impl Scene {
+    impl Scenario {
         fn new() -> Self {
             Self {
-                watch: Watch::new(0),
-                gossip: Gossip::Alive,
-                met: false,
+                monitor: LivenessMonitor::new(0),
+                gossip: GossipState::Alive,
+                seen: false,
                 linked: false,
                 witnessed: true,
                 now_ms: 0,
@@ -269,146 +277,155 @@ mod tests {
 
         /// Returns a scenario in which the member has been connected for one second.
         fn linked() -> Self {
-            let mut scene = Self::new();
-            (scene.linked, scene.met) = (true, true);
-            scene.pass(1_000);
-            scene.from_ms = scene.now_ms;
-            scene.steps.clear();
-            scene.changes.clear();
-            scene
+            let mut scenario = Self::new();
+            (scenario.linked, scenario.seen) = (true, true);
+            scenario.advance(1_000);
+            scenario.from_ms = scenario.now_ms;
+            scenario.steps.clear();
+            scenario.changes.clear();
+            scenario
         }
 
         /// Advances the time, making an observation every 50 ms.
-        fn pass(&mut self, ms: u64) {
+        fn advance(&mut self, ms: u64) {
             let until = self.now_ms + ms;
             while self.now_ms < until {
                 self.now_ms += 50;
-                let before = self.watch.state();
-                let Self { gossip, met, linked, witnessed, now_ms, .. } = *self;
-                match self.watch.look(Look { gossip, met, linked, witnessed, now_ms }) {
+                let before = self.monitor.state();
+                let Self { gossip, seen: met, linked, witnessed, now_ms, .. } = *self;
+                match self.monitor.observe(Observation {
+                    gossip,
+                    seen: met,
+                    linked,
+                    witnessed,
+                    now_ms,
+                }) {
                     None => {}
                     Some(step) => {
                         match step {
-                            Step::Accuse => self.gossip = Gossip::Suspect,
-                            Step::Declare => self.gossip = Gossip::Down,
-                            Step::Greet => {}
+                            LivenessAction::Suspect => self.gossip = GossipState::Suspect,
+                            LivenessAction::DeclareDown => self.gossip = GossipState::Down,
+                            LivenessAction::Announce => {}
                         }
                         self.steps.push((now_ms - self.from_ms, step));
                     }
                 }
-                if self.watch.state() != before {
-                    self.changes.push((now_ms - self.from_ms, self.watch.state()));
+                if self.monitor.state() != before {
+                    self.changes.push((now_ms - self.from_ms, self.monitor.state()));
                 }
             }
         }
     }
 
     #[test]
-    fn a_node_that_nobody_reaches_is_suspect_at_once_and_down_in_time() {
-        let mut scene = Scene::linked();
-        scene.linked = false;
-        scene.pass(5_000);
-        assert_eq!(scene.steps, [(50, Step::Accuse), (2_550, Step::Declare)]);
-        assert_eq!(scene.changes, [(100, State::Suspect), (2_600, State::Down)]);
+    fn unreachable_node_is_suspected_immediately_then_declared_down() {
+        let mut scenario = Scenario::linked();
+        scenario.linked = false;
+        scenario.advance(5_000);
+        assert_eq!(
+            scenario.steps,
+            [(50, LivenessAction::Suspect), (2_550, LivenessAction::DeclareDown)]
+        );
+        assert_eq!(scenario.changes, [(100, State::Suspect), (2_600, State::Down)]);
     }
 
     #[test]
-    fn a_node_that_others_reach_stays_up_however_long_this_one_cannot() {
-        let mut scene = Scene::linked();
-        scene.linked = false;
-        scene.pass(400);
-        scene.gossip = Gossip::Alive; // the member refuted the suspicion
-        scene.pass(30_000);
-        assert_eq!(scene.steps, [(50, Step::Accuse)]);
-        let settled: Vec<State> = scene.changes.iter().map(|(_, s)| s.settled()).collect();
+    fn node_reachable_by_others_stays_up() {
+        let mut scenario = Scenario::linked();
+        scenario.linked = false;
+        scenario.advance(400);
+        scenario.gossip = GossipState::Alive; // the member refuted the suspicion
+        scenario.advance(30_000);
+        assert_eq!(scenario.steps, [(50, LivenessAction::Suspect)]);
+        let settled: Vec<State> = scenario.changes.iter().map(|(_, s)| s.suspect_as_up()).collect();
         assert!(settled.iter().all(|state| *state == State::Up), "{settled:?}");
         // Only nodes that had a link to the member can declare it down later.
-        scene.gossip = Gossip::Suspect;
-        scene.pass(10_000);
-        assert_eq!(scene.steps.len(), 1);
-        assert_eq!(scene.watch.state(), State::Suspect);
-        scene.gossip = Gossip::Down;
-        scene.pass(50);
-        assert_eq!(scene.watch.state(), State::Down);
+        scenario.gossip = GossipState::Suspect;
+        scenario.advance(10_000);
+        assert_eq!(scenario.steps.len(), 1);
+        assert_eq!(scenario.monitor.state(), State::Suspect);
+        scenario.gossip = GossipState::Down;
+        scenario.advance(50);
+        assert_eq!(scenario.monitor.state(), State::Down);
     }
 
     #[test]
-    fn with_nobody_left_to_vouch_for_it_a_nodes_own_eyes_decide() {
-        let mut scene = Scene::linked();
-        scene.linked = false;
-        scene.pass(400);
-        scene.gossip = Gossip::Alive;
-        scene.pass(10_000);
-        assert_eq!(scene.watch.state(), State::Up);
-        scene.witnessed = false;
-        scene.pass(UNWITNESSED_AFTER_MS - 100);
-        scene.witnessed = true; // a witness returns before the timeout
-        scene.pass(100);
-        scene.witnessed = false;
-        scene.pass(UNWITNESSED_AFTER_MS + DECLARED_AFTER_MS);
-        assert_eq!(scene.watch.state(), State::Suspect);
-        scene.pass(150);
-        assert_eq!(scene.watch.state(), State::Down);
+    fn direct_observation_decides_without_witnesses() {
+        let mut scenario = Scenario::linked();
+        scenario.linked = false;
+        scenario.advance(400);
+        scenario.gossip = GossipState::Alive;
+        scenario.advance(10_000);
+        assert_eq!(scenario.monitor.state(), State::Up);
+        scenario.witnessed = false;
+        scenario.advance(NO_WITNESS_TIMEOUT_MS - 100);
+        scenario.witnessed = true; // a witness returns before the timeout
+        scenario.advance(100);
+        scenario.witnessed = false;
+        scenario.advance(NO_WITNESS_TIMEOUT_MS + SUSPICION_TIMEOUT_MS);
+        assert_eq!(scenario.monitor.state(), State::Suspect);
+        scenario.advance(150);
+        assert_eq!(scenario.monitor.state(), State::Down);
     }
 
     #[test]
-    fn a_node_that_answers_is_up_whatever_is_said_and_is_told_so() {
-        let mut scene = Scene::linked();
-        scene.gossip = Gossip::Down;
-        scene.pass(2_000);
-        assert_eq!(scene.watch.state(), State::Up);
-        assert_eq!(scene.steps.len(), 4, "{:?}", scene.steps);
-        assert!(scene.steps.iter().all(|(_, step)| *step == Step::Greet));
-        assert!(scene.changes.is_empty());
+    fn responsive_node_is_up_despite_gossip() {
+        let mut scenario = Scenario::linked();
+        scenario.gossip = GossipState::Down;
+        scenario.advance(2_000);
+        assert_eq!(scenario.monitor.state(), State::Up);
+        assert_eq!(scenario.steps.len(), 4, "{:?}", scenario.steps);
+        assert!(scenario.steps.iter().all(|(_, step)| *step == LivenessAction::Announce));
+        assert!(scenario.changes.is_empty());
     }
 
     #[test]
-    fn a_short_silence_is_no_death() {
-        let mut scene = Scene::linked();
+    fn short_outage_does_not_mark_node_down() {
+        let mut scenario = Scenario::linked();
         for _ in 0..10 {
-            scene.linked = false;
-            scene.pass(2_000);
-            scene.linked = true;
-            scene.pass(100);
-            scene.gossip = Gossip::Alive;
+            scenario.linked = false;
+            scenario.advance(2_000);
+            scenario.linked = true;
+            scenario.advance(100);
+            scenario.gossip = GossipState::Alive;
         }
-        assert!(scene.changes.iter().all(|(_, state)| state.settled() == State::Up));
-        assert!(scene.steps.iter().all(|(_, step)| *step != Step::Declare));
+        assert!(scenario.changes.iter().all(|(_, state)| state.suspect_as_up() == State::Up));
+        assert!(scenario.steps.iter().all(|(_, step)| *step != LivenessAction::DeclareDown));
     }
 
     #[test]
-    fn a_node_that_comes_back_is_up_at_once_when_linked_and_soon_by_hearsay() {
-        for (linked, within_ms) in [(true, 50), (false, HEARSAY_AFTER_MS + 50)] {
-            let mut scene = Scene::linked();
-            scene.linked = false;
-            scene.pass(5_000);
-            assert_eq!(scene.watch.state(), State::Down);
-            (scene.linked, scene.gossip) = (linked, Gossip::Alive);
-            scene.pass(within_ms - 50);
-            assert_eq!(scene.watch.state(), State::Down, "the member should not be up yet");
-            scene.pass(50);
-            assert_eq!(scene.watch.state(), State::Up);
+    fn returning_node_is_up_on_connect_or_after_gossip_delay() {
+        for (linked, within_ms) in [(true, 50), (false, INDIRECT_UP_DELAY_MS + 50)] {
+            let mut scenario = Scenario::linked();
+            scenario.linked = false;
+            scenario.advance(5_000);
+            assert_eq!(scenario.monitor.state(), State::Down);
+            (scenario.linked, scenario.gossip) = (linked, GossipState::Alive);
+            scenario.advance(within_ms - 50);
+            assert_eq!(scenario.monitor.state(), State::Down, "the member should not be up yet");
+            scenario.advance(50);
+            assert_eq!(scenario.monitor.state(), State::Up);
         }
     }
 
     #[test]
-    fn a_node_never_met_is_unknown_then_down() {
-        let mut scene = Scene::new();
-        scene.pass(FIRST_LINK_WITHIN_MS + DECLARED_AFTER_MS);
-        assert_eq!(scene.watch.state(), State::Unknown);
-        scene.pass(200);
-        assert_eq!(scene.changes.last().map(|(_, state)| *state), Some(State::Down));
+    fn node_never_seen_is_unknown_then_down() {
+        let mut scenario = Scenario::new();
+        scenario.advance(FIRST_LINK_TIMEOUT_MS + SUSPICION_TIMEOUT_MS);
+        assert_eq!(scenario.monitor.state(), State::Unknown);
+        scenario.advance(200);
+        assert_eq!(scenario.changes.last().map(|(_, state)| *state), Some(State::Down));
     }
 
     #[test]
-    fn a_node_that_was_itself_away_blames_nobody_for_that_time() {
-        let mut scene = Scene::linked();
-        scene.linked = false;
-        scene.pass(500);
-        scene.now_ms += 60_000; // the observing node was paused
-        scene.pass(1_000);
-        assert_eq!(scene.watch.state().settled(), State::Up);
-        scene.pass(2_000);
-        assert_eq!(scene.watch.state(), State::Down);
+    fn local_pause_does_not_count_toward_suspicion_timeout() {
+        let mut scenario = Scenario::linked();
+        scenario.linked = false;
+        scenario.advance(500);
+        scenario.now_ms += 60_000; // the observing node was paused
+        scenario.advance(1_000);
+        assert_eq!(scenario.monitor.state().suspect_as_up(), State::Up);
+        scenario.advance(2_000);
+        assert_eq!(scenario.monitor.state(), State::Down);
     }
 }

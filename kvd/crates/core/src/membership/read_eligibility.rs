@@ -20,11 +20,11 @@ use std::collections::BTreeSet;
 /// N - W + 1 replicas would hold every write that this node acknowledged under the keyspace's W.
 /// However, a request may have chosen a smaller W, and one of those replicas may have lost data
 /// too. Only synchronizing with all of them recovers everything that survives.
-pub fn is_level(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
+pub fn is_caught_up(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
-        (0..1 << history.bits()).all(|partition| {
-            let configs = history.configs_of(*keyspace, partition);
-            let ours = configs.iter().filter(|it| !it.certified && it.members.contains(&node));
+        (0..1 << history.partition_bits()).all(|partition| {
+            let configs = history.partition_configs(*keyspace, partition);
+            let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
             ours.flat_map(|config| config.members.iter().filter(|it| !config.lost.contains(it)))
                 .all(|other| *other == node || matched.contains(other))
         })
@@ -34,7 +34,7 @@ pub fn is_level(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode};
+    use crate::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Member, Mode};
 
     fn member(i: u128) -> Member {
         Member {
@@ -54,54 +54,63 @@ mod tests {
             w,
             mode: Mode::Strict,
             compression: None,
-            conflicts: Conflicts::Siblings,
+            conflicts: ConflictPolicy::Siblings,
             group_by: None,
             ttl_ms: 0,
             ttl_max_ms: 0,
             value_bytes_max: 1024,
             stamp: 1,
             generation: 0,
-            made_as: None,
+            original_name: None,
         };
         let members = (1..=members).map(member).collect();
         History::new(Layout::genesis("test", members, keyspace).unwrap())
     }
 
-    fn level(layout: &History, matched: &[u128]) -> bool {
-        is_level(layout, Uid(1), &matched.iter().map(|uid| Uid(*uid)).collect())
+    fn caught_up(layout: &History, matched: &[u128]) -> bool {
+        is_caught_up(layout, Uid(1), &matched.iter().map(|uid| Uid(*uid)).collect())
     }
 
     #[test]
-    fn a_node_is_level_once_it_has_what_all_other_replicas_have() {
+    fn node_is_caught_up_after_syncing_with_all_other_replicas() {
         for w in 1..=3 {
             let layout = layout(3, 3, w);
-            assert!(!level(&layout, &[]) && !level(&layout, &[2]) && !level(&layout, &[3]));
-            assert!(level(&layout, &[2, 3]));
+            assert!(
+                !caught_up(&layout, &[]) && !caught_up(&layout, &[2]) && !caught_up(&layout, &[3])
+            );
+            assert!(caught_up(&layout, &[2, 3]));
         }
-        assert!(!level(&layout(5, 5, 3), &[2, 3, 5]) && level(&layout(5, 5, 3), &[2, 3, 4, 5]));
-        assert!(level(&layout(3, 1, 1), &[]), "no other node has a copy");
+        assert!(
+            !caught_up(&layout(5, 5, 3), &[2, 3, 5]) && caught_up(&layout(5, 5, 3), &[2, 3, 4, 5])
+        );
+        assert!(caught_up(&layout(3, 1, 1), &[]), "no other node has a copy");
     }
 
     #[test]
-    fn every_partition_it_holds_has_to_be_level() {
+    fn every_partition_of_the_node_must_be_in_sync() {
         let layout = layout(6, 3, 2);
-        assert!(!level(&layout, &[2, 3, 4, 5]), "some partition should be shared with node 6");
-        assert!(level(&layout, &[2, 3, 4, 5, 6]));
+        assert!(!caught_up(&layout, &[2, 3, 4, 5]), "some partition should be shared with node 6");
+        assert!(caught_up(&layout, &[2, 3, 4, 5, 6]));
     }
 
     #[test]
-    fn while_copies_move_the_old_replicas_are_wanted_too_and_the_lost_are_not() {
+    fn catching_up_during_rebalancing_needs_old_replicas_but_not_lost_ones() {
         let first = layout(3, 3, 1);
         let add = |history: &History, change| {
             history
-                .with_child(history.head().changed(&[change], Vec::new(), None).unwrap())
+                .with_child(history.head().with_changes(&[change], Vec::new(), None).unwrap())
                 .unwrap()
         };
         let next = add(&first, Change::Add(member(4)));
-        assert!(!level(&next, &[2, 4]) && !level(&next, &[2, 3]) && level(&next, &[2, 3, 4]));
+        assert!(
+            !caught_up(&next, &[2, 4])
+                && !caught_up(&next, &[2, 3])
+                && caught_up(&next, &[2, 3, 4])
+        );
         let dead = add(&next, Change::Remove { uid: Uid(3), lost: true });
-        assert!(level(&dead, &[2, 4]));
-        let ours = next.shared(next.head().keyspace("default").unwrap().id(), Uid(1), Uid(3));
+        assert!(caught_up(&dead, &[2, 4]));
+        let ours =
+            next.shared_partitions(next.head().keyspace("default").unwrap().id(), Uid(1), Uid(3));
         assert_eq!(ours.len(), 256, "a partition should stay shared until its transfer completes");
     }
 }

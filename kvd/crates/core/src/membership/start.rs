@@ -30,7 +30,7 @@ pub struct Start {
 
 /// The newest start of a node that a peer has recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Remembered {
+pub struct RecordedStart {
     /// The node's start count.
     pub count: u64,
     /// The incarnation created by that start.
@@ -41,7 +41,7 @@ pub struct Remembered {
 
 /// The result of comparing an announced start with the recorded one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum StartCheck {
     /// The start is newer than the recorded one. It must be persisted before responding to the
     /// node.
     Newer,
@@ -49,29 +49,31 @@ pub enum Verdict {
     Known,
     /// The node has already had a later start, or an equal one from another copy of its directory,
     /// and has lost its state since then. Contains the start count that the node must exceed.
-    Forgotten(u64),
+    RolledBack(u64),
     /// The start is newer, but recovered less than the node had synced. The node must be notified.
     /// The start must not be recorded until the node knows about the loss, because otherwise no
     /// peer would notify it again after a `kill -9`.
-    ForgottenData,
+    LostWrites,
 }
 
 /// Compares the start that a node announces with the newest start recorded for that node.
-pub fn judge(remembered: Option<Remembered>, told: Start) -> Verdict {
-    let Some(remembered) = remembered else { return Verdict::Newer };
-    let is_the_same = remembered.incarnation == told.incarnation;
-    match remembered.count.cmp(&told.count) {
-        Ordering::Equal if is_the_same => Verdict::Known,
-        Ordering::Equal | Ordering::Greater => Verdict::Forgotten(remembered.count),
-        Ordering::Less if forgets(remembered.position, told) => Verdict::ForgottenData,
-        Ordering::Less => Verdict::Newer,
+pub fn check_start(recorded: Option<RecordedStart>, announced: Start) -> StartCheck {
+    let Some(recorded) = recorded else { return StartCheck::Newer };
+    let is_the_same = recorded.incarnation == announced.incarnation;
+    match recorded.count.cmp(&announced.count) {
+        Ordering::Equal if is_the_same => StartCheck::Known,
+        Ordering::Equal | Ordering::Greater => StartCheck::RolledBack(recorded.count),
+        Ordering::Less if has_undetected_loss(recorded.position, announced) => {
+            StartCheck::LostWrites
+        }
+        Ordering::Less => StartCheck::Newer,
     }
 }
 
 /// Returns whether a later start recovered less than the synced `position` without being aware of
 /// the loss.
-fn forgets(position: u64, told: Start) -> bool {
-    told.recovered != 0 && told.recovered < position && !told.knows_loss
+fn has_undetected_loss(position: u64, announced: Start) -> bool {
+    announced.recovered != 0 && announced.recovered < position && !announced.knows_loss
 }
 
 #[cfg(test)]
@@ -83,30 +85,34 @@ mod tests {
         Start { count, incarnation, recovered: 70, knows_loss: false }
     }
 
-    fn seen(count: u64, incarnation: u128) -> Option<Remembered> {
-        Some(Remembered { count, incarnation: Incarnation(incarnation), position: 70 })
+    fn seen(count: u64, incarnation: u128) -> Option<RecordedStart> {
+        Some(RecordedStart { count, incarnation: Incarnation(incarnation), position: 70 })
     }
 
     #[test]
-    fn a_start_is_newer_known_or_forgotten() {
-        assert_eq!(judge(None, start(1, 7)), Verdict::Newer);
-        assert_eq!(judge(seen(1, 7), start(1, 7)), Verdict::Known);
-        assert_eq!(judge(seen(1, 7), start(2, 8)), Verdict::Newer);
-        assert_eq!(judge(seen(5, 7), start(2, 8)), Verdict::Forgotten(5));
+    fn start_is_classified_as_newer_known_or_rolled_back() {
+        assert_eq!(check_start(None, start(1, 7)), StartCheck::Newer);
+        assert_eq!(check_start(seen(1, 7), start(1, 7)), StartCheck::Known);
+        assert_eq!(check_start(seen(1, 7), start(2, 8)), StartCheck::Newer);
+        assert_eq!(check_start(seen(5, 7), start(2, 8)), StartCheck::RolledBack(5));
         // An older copy of the directory that has been started as many times as the original.
-        assert_eq!(judge(seen(5, 7), start(5, 8)), Verdict::Forgotten(5));
+        assert_eq!(check_start(seen(5, 7), start(5, 8)), StartCheck::RolledBack(5));
     }
 
     #[test]
-    fn a_later_start_with_less_than_was_synced_has_forgotten_it() {
+    fn later_start_below_synced_position_has_lost_writes() {
         let less = Start { recovered: 69, ..start(2, 8) };
-        assert_eq!(judge(seen(1, 7), less), Verdict::ForgottenData);
-        assert_eq!(judge(seen(1, 7), Start { knows_loss: true, ..less }), Verdict::Newer);
-        assert_eq!(judge(seen(1, 7), Start { recovered: 71, ..less }), Verdict::Newer);
-        assert_eq!(judge(seen(1, 7), Start { recovered: 0, ..less }), Verdict::Newer, "an unreported position should be ignored");
-        assert_eq!(judge(None, less), Verdict::Newer);
+        assert_eq!(check_start(seen(1, 7), less), StartCheck::LostWrites);
+        assert_eq!(check_start(seen(1, 7), Start { knows_loss: true, ..less }), StartCheck::Newer);
+        assert_eq!(check_start(seen(1, 7), Start { recovered: 71, ..less }), StartCheck::Newer);
+        assert_eq!(
+            check_start(seen(1, 7), Start { recovered: 0, ..less }),
+            StartCheck::Newer,
+            "an unreported position should be ignored"
+        );
+        assert_eq!(check_start(None, less), StartCheck::Newer);
         // The recorded position advances while the node runs, so it normally exceeds the position
         // recovered at that same start.
-        assert_eq!(judge(seen(2, 8), less), Verdict::Known);
+        assert_eq!(check_start(seen(2, 8), less), StartCheck::Known);
     }
 }

@@ -26,7 +26,7 @@ pub struct Change {
     /// The precondition that must hold for the operation to be applied.
     pub condition: Condition,
     /// The operation to apply.
-    pub what: What,
+    pub operation: Operation,
 }
 
 /// Indicates whether other attempts of a request may exist.
@@ -57,15 +57,15 @@ pub enum Condition {
 
 /// An operation on a register.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum Operation {
     /// Reads the register.
-    Same,
+    Read,
     /// Stores this value or tombstone.
-    This(Record),
+    Write(Record),
     /// Increments the register's integer value.
-    More {
+    Increment {
         /// The amount to add, which may be negative.
-        by: i64,
+        delta: i64,
         /// The TTL of the counter if this request creates it, encoded by [`encode_ttl`].
         ends_ms: Option<u64>,
     },
@@ -76,7 +76,7 @@ pub enum What {
 
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Done {
+pub enum Outcome {
     /// The request was a read, or a delete of a key that has no value.
     Read,
     /// The write created this version. For a retry that other writes have followed, the version is
@@ -86,19 +86,19 @@ pub enum Done {
     /// as in `Written`.
     Added(Dot, i64),
     /// The precondition failed.
-    Otherwise,
+    ConditionFailed,
     /// The value is not an integer, or the sum overflows.
-    NoNumber,
+    NotANumber,
     /// The result of an earlier attempt is no longer recorded. Nothing was applied now.
-    Forgotten,
+    Evicted,
     /// The client has since sent a request with a higher sequence number. Nothing was applied now.
     Fenced,
 }
 
-impl Done {
+impl Outcome {
     /// Returns whether the request was decided without changing the value.
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Read | Self::Otherwise | Self::NoNumber)
+        matches!(self, Self::Read | Self::ConditionFailed | Self::NotANumber)
     }
 }
 
@@ -119,12 +119,12 @@ pub struct Proposer {
     /// The newest ballot time of a collected tombstone that may have belonged to this key.
     pub collected: u64,
     /// Set if an earlier round proposed this write, which may then have been decided.
-    pub sent: Option<Sent>,
+    pub sent: Option<PriorProposal>,
 }
 
 /// A write that an earlier round proposed.
 #[derive(Clone, Copy, Debug)]
-pub struct Sent {
+pub struct PriorProposal {
     /// The request ID of the write that preceded the proposed one. A register that still records
     /// the preceding write cannot have evicted the proposed one.
     pub after: Option<RequestId>,
@@ -147,7 +147,7 @@ pub struct Applied {
     /// The state to propose.
     pub register: Register,
     /// The result to return to the client once the proposed state is decided.
-    pub done: Done,
+    pub outcome: Outcome,
     /// The difference between the proposed state and the previous one.
     pub effect: Effect,
 }
@@ -158,11 +158,11 @@ const TTL_OFFSET: u64 = 1 << 62;
 
 /// Returns the TTL of a register's value, in milliseconds.
 pub(super) fn ttl_of(record: &Record) -> Option<u64> {
-    record.ends_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
+    record.expires_at_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
 }
 
 /// Encodes a TTL for storage in a record's expiry field.
-pub fn end_after(ttl_ms: u64) -> u64 {
+pub fn encode_ttl(ttl_ms: u64) -> u64 {
     TTL_OFFSET + ttl_ms
 }
 
@@ -170,66 +170,68 @@ impl Change {
     /// Creates a read request.
     pub fn read() -> Self {
         let (attempt, condition) = (Attempt::First, Condition::None);
-        Self { request: RequestId(0), attempt, condition, what: What::Same }
+        Self { request: RequestId(0), attempt, condition, operation: Operation::Read }
     }
 
     /// Returns whether the request is a read.
     pub fn is_read(&self) -> bool {
-        matches!(self.what, What::Same)
+        matches!(self.operation, Operation::Read)
     }
 
     /// Returns the stored size of the value in the request, in bytes.
     pub fn bytes(&self) -> usize {
-        match &self.what {
-            What::This(Record { value: Some(value), .. }) => value.stored().len(),
+        match &self.operation {
+            Operation::Write(Record { value: Some(value), .. }) => value.stored().len(),
             _ => 0,
         }
     }
 
     /// Applies the request to the newest accepted state of a register. `checksum` computes the
     /// checksum of a value that an add creates.
-    pub fn apply_after(
+    pub fn apply(
         &self,
         proposer: &Proposer,
-        there: &Register,
+        current: &Register,
         checksum: impl Fn(&[u8]) -> u32,
     ) -> Applied {
-        let unchanged = |done| Applied {
-            register: there.proposed(proposer.ballot),
-            done,
+        let unchanged = |outcome| Applied {
+            register: current.with_ballot(proposer.ballot),
+            outcome,
             effect: Effect::None,
         };
         if self.is_read() {
-            return unchanged(Done::Read);
+            return unchanged(Outcome::Read);
         }
-        let mut history = there.history();
+        let mut history = current.history();
         // An existing history proves that the feature is active, even if this node does not know yet.
-        let keeps_history = proposer.keeps_history || there.has_history();
-        let recorded = |history: &History, done| {
-            let register = there.with_history(history, proposer.ballot);
-            Applied { register, done, effect: Effect::History }
+        let keeps_history = proposer.keeps_history || current.has_history();
+        let recorded = |history: &History, outcome| {
+            let register = current.with_history(history, proposer.ballot);
+            Applied { register, outcome, effect: Effect::History }
         };
-        let is_expiry = matches!(self.what, What::Expire(_));
+        let is_expiry = matches!(self.operation, Operation::Expire(_));
         let is_retry = self.attempt > Attempt::First;
         let is_earlier = |entry: &&Entry| entry.fingerprint == self.fingerprint(entry.verdict);
         let earlier = history.find(self.request).find(is_earlier).copied();
         if let Some(entry) = earlier {
-            let done = self.result(entry.verdict, there);
+            let outcome = self.result(entry.verdict, current);
             // A delayed retry is evaluated again once its refusal is evicted. An evicted write needs
             // no such protection, because a delayed retry of it is answered as unknown.
             return match is_retry && !entry.verdict.is_write() && history.record_retry(entry) {
-                true => recorded(&history, done),
-                false => unchanged(done),
+                true => recorded(&history, outcome),
+                false => unchanged(outcome),
             };
         }
-        if !is_expiry && let Some(done) = self.result_if_unrecorded(proposer, there, &history) {
-            return unchanged(done);
+        if !is_expiry && let Some(outcome) = self.result_if_unrecorded(proposer, current, &history)
+        {
+            return unchanged(outcome);
         }
         // An increment does not wait for the expiry task, because it would otherwise be added to a
         // counter whose TTL has already elapsed.
-        let is_expired = there.lease().is_some_and(|lease| Some(lease.origin) == proposer.expired);
-        let counter = there.value().filter(|_| !is_expired);
-        let (verdict, record) = self.evaluate(there, counter, checksum);
+        let is_expired =
+            current.lease().is_some_and(|lease| Some(lease.origin) == proposer.expired);
+        let counter = current.value().filter(|_| !is_expired);
+        let (verdict, record) = self.evaluate(current, counter, checksum);
         let entry =
             Entry { request: self.request, fingerprint: self.fingerprint(verdict), verdict };
         history.record(entry);
@@ -238,16 +240,23 @@ impl Change {
         }
         match record {
             Some(record) => {
-                let keeps_lease = matches!(self.what, What::More { .. })
+                let keeps_lease = matches!(self.operation, Operation::Increment { .. })
                     && !is_expired
                     && (proposer.keeps_ttl_origin || history.ttl_origin.is_some());
-                history.ttl_origin = there.lease().filter(|_| keeps_lease).map(|it| it.origin);
+                history.ttl_origin = current.lease().filter(|_| keeps_lease).map(|it| it.origin);
                 let history = keeps_history.then_some(&history);
-                let register = there.written(record, history, proposer.ballot, proposer.now_ms);
-                Applied { done: self.result(verdict, &register), register, effect: Effect::Value }
+                let register =
+                    current.after_write(record, history, proposer.ballot, proposer.now_ms);
+                Applied {
+                    outcome: self.result(verdict, &register),
+                    register,
+                    effect: Effect::Value,
+                }
             }
-            None if keeps_history && !is_expiry => recorded(&history, self.result(verdict, there)),
-            None => unchanged(self.result(verdict, there)),
+            None if keeps_history && !is_expiry => {
+                recorded(&history, self.result(verdict, current))
+            }
+            None => unchanged(self.result(verdict, current)),
         }
     }
 
@@ -256,30 +265,30 @@ impl Change {
     fn result_if_unrecorded(
         &self,
         proposer: &Proposer,
-        there: &Register,
+        current: &Register,
         history: &History,
-    ) -> Option<Done> {
-        let table = there.clients();
+    ) -> Option<Outcome> {
+        let table = current.clients();
         if clients::is_last(table, self.request) {
             // The client table does not store sums. The current value is this increment's sum only
             // until the next write.
-            let verdict = match self.what {
-                What::More { .. } if there.last_request() == Some(self.request) => {
-                    number(there).map(|sum| Verdict::Added { sum })
+            let verdict = match self.operation {
+                Operation::Increment { .. } if current.last_request() == Some(self.request) => {
+                    integer_value(current).map(|sum| Verdict::Added { sum })
                 }
-                What::More { .. } => None,
+                Operation::Increment { .. } => None,
                 _ => Some(Verdict::Written),
             };
-            return Some(verdict.map_or(Done::Forgotten, |verdict| self.result(verdict, there)));
+            return Some(verdict.map_or(Outcome::Evicted, |verdict| self.result(verdict, current)));
         }
         if clients::fences(table, self.request) || history.fences(self.request) {
-            return Some(Done::Fenced);
+            return Some(Outcome::Fenced);
         }
         let has_evicted = history.has_evicted_writes() || clients::is_full(table);
         let may_be_forgotten = match proposer.sent {
-            Some(Sent { after }) => {
+            Some(PriorProposal { after }) => {
                 let is_recorded = |write| {
-                    history.reaches_back_to(write)
+                    history.contains_write(write)
                         || (clients::is_last(table, write) && !history.has_evicted_writes())
                 };
                 has_evicted && !after.is_some_and(is_recorded)
@@ -294,29 +303,31 @@ impl Change {
                 }
             },
         };
-        may_be_forgotten.then_some(Done::Forgotten)
+        may_be_forgotten.then_some(Outcome::Evicted)
     }
 
     /// Evaluates a new request and returns its verdict and the record to write, if any. `counter`
     /// is the value that an increment starts from.
     fn evaluate(
         &self,
-        there: &Register,
+        current: &Register,
         counter: Option<&Record>,
         checksum: impl Fn(&[u8]) -> u32,
     ) -> (Verdict, Option<Record>) {
-        if !self.condition.holds(there) {
+        if !self.condition.holds(current) {
             return (Verdict::ConditionFailed, None);
         }
-        match &self.what {
-            What::This(record) | What::Expire(record)
-                if record.value.is_some() || there.value().is_some() =>
+        match &self.operation {
+            Operation::Write(record) | Operation::Expire(record)
+                if record.value.is_some() || current.value().is_some() =>
             {
                 (Verdict::Written, Some(record.clone()))
             }
-            What::Same | What::This(_) | What::Expire(_) => (Verdict::NothingToDelete, None),
-            What::More { by, ends_ms } => {
-                let number = counter.map_or(Some(0), object::number);
+            Operation::Read | Operation::Write(_) | Operation::Expire(_) => {
+                (Verdict::NothingToDelete, None)
+            }
+            Operation::Increment { delta: by, ends_ms } => {
+                let number = counter.map_or(Some(0), object::parse_integer);
                 let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
                     return (Verdict::NotANumber, None);
                 };
@@ -326,7 +337,7 @@ impl Change {
                     checksum: checksum(&text),
                     value: Some(Value::Plain(text)),
                     rank: None,
-                    ends_ms: counter.map_or(*ends_ms, |counter| counter.ends_ms),
+                    expires_at_ms: counter.map_or(*ends_ms, |counter| counter.expires_at_ms),
                 };
                 (Verdict::Added { sum }, Some(record))
             }
@@ -335,14 +346,14 @@ impl Change {
 
     /// Converts a recorded verdict into the result for the client, given the register's current
     /// state.
-    fn result(&self, verdict: Verdict, register: &Register) -> Done {
+    fn result(&self, verdict: Verdict, register: &Register) -> Outcome {
         match verdict {
-            Verdict::Written => Done::Written(register.name_of(self.request)),
-            Verdict::Added { sum } => Done::Added(register.name_of(self.request), sum),
-            Verdict::NothingToDelete if register.value().is_some() => Done::Written(SUPERSEDED),
-            Verdict::NothingToDelete => Done::Read,
-            Verdict::ConditionFailed => Done::Otherwise,
-            Verdict::NotANumber => Done::NoNumber,
+            Verdict::Written => Outcome::Written(register.version_of(self.request)),
+            Verdict::Added { sum } => Outcome::Added(register.version_of(self.request), sum),
+            Verdict::NothingToDelete if register.value().is_some() => Outcome::Written(SUPERSEDED),
+            Verdict::NothingToDelete => Outcome::Read,
+            Verdict::ConditionFailed => Outcome::ConditionFailed,
+            Verdict::NotANumber => Outcome::NotANumber,
         }
     }
 
@@ -350,12 +361,12 @@ impl Change {
     /// client that reads the key again and keeps the request ID is making a new attempt to write,
     /// unless the first attempt succeeded.
     fn fingerprint(&self, verdict: Verdict) -> u32 {
-        let mut bytes = match &self.what {
-            What::Same => Vec::new(),
-            What::This(record) | What::Expire(record) => {
+        let mut bytes = match &self.operation {
+            Operation::Read => Vec::new(),
+            Operation::Write(record) | Operation::Expire(record) => {
                 [&[u8::from(record.value.is_some())][..], &record.checksum.to_be_bytes()].concat()
             }
-            What::More { by, .. } => [&[2][..], &by.to_be_bytes()].concat(),
+            Operation::Increment { delta: by, .. } => [&[2][..], &by.to_be_bytes()].concat(),
         };
         if verdict == Verdict::ConditionFailed {
             match &self.condition {
@@ -371,24 +382,24 @@ impl Change {
 }
 
 impl Condition {
-    fn holds(&self, there: &Register) -> bool {
+    fn holds(&self, current: &Register) -> bool {
         match self {
             Self::None => true,
-            Self::Absent => there.value().is_none(),
-            Self::Present => there.value().is_some(),
-            Self::Unchanged(seen) => match there.name() {
+            Self::Absent => current.value().is_none(),
+            Self::Present => current.value().is_some(),
+            Self::Unchanged(seen) => match current.version() {
                 Some(name) => seen.covers(name),
                 None => seen.is_empty() || seen.covers(UNWRITTEN),
             },
-            Self::Leased(origin) => there.lease().is_some_and(|lease| lease.origin == *origin),
+            Self::Leased(origin) => current.lease().is_some_and(|lease| lease.origin == *origin),
         }
     }
 }
 
 /// Returns the register's value as an integer: 0 if there is no value, and `None` if the value is
 /// not an integer.
-pub fn number(there: &Register) -> Option<i64> {
-    there.value().map_or(Some(0), object::number)
+pub fn integer_value(current: &Register) -> Option<i64> {
+    current.value().map_or(Some(0), object::parse_integer)
 }
 
 #[cfg(test)]

@@ -20,39 +20,39 @@ const AGE_BITS: u32 = CLIENTS_MAX.ilog2();
 const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 
 /// The stored client table, ordered by most recent write first.
-pub(super) type Clients = SmallMap<Actor, Counter>;
+pub(super) type ClientTable = SmallMap<Actor, Counter>;
 
 /// Returns whether the request's client has since sent a later request. The table cannot tell
 /// whether such a request was applied.
-pub(super) fn fences(clients: &Clients, request: RequestId) -> bool {
-    let (client, number) = parts_of(request);
+pub(super) fn fences(clients: &ClientTable, request: RequestId) -> bool {
+    let (client, number) = split_request_id(request);
     entries(clients).any(|(known, last)| known == client && number < last)
 }
 
 /// Returns whether this is the last applied request of its client. If so, every client that has
 /// written since is in the table too.
-pub(super) fn is_last(clients: &Clients, request: RequestId) -> bool {
-    entries(clients).any(|entry| entry == parts_of(request))
+pub(super) fn is_last(clients: &ClientTable, request: RequestId) -> bool {
+    entries(clients).any(|entry| entry == split_request_id(request))
 }
 
 /// Returns whether the table may have evicted a client.
-pub(super) fn is_full(clients: &Clients) -> bool {
+pub(super) fn is_full(clients: &ClientTable) -> bool {
     clients.len() >= CLIENTS_MAX
 }
 
 /// Returns the client table after `request` has been applied.
-pub(super) fn after(clients: &Clients, request: RequestId) -> Clients {
-    let (client, number) = parts_of(request);
+pub(super) fn with_request(clients: &ClientTable, request: RequestId) -> ClientTable {
+    let (client, number) = split_request_id(request);
     let others = entries(clients).filter(|(other, _)| *other != client);
     let by_age = (0..CLIENTS_MAX as u64).zip([(client, number)].into_iter().chain(others));
     by_age.map(|(age, (client, last))| (Actor(age << HASH_BITS | client), last)).collect()
 }
 
-fn entries(clients: &Clients) -> impl Iterator<Item = (u64, Counter)> {
+fn entries(clients: &ClientTable) -> impl Iterator<Item = (u64, Counter)> {
     clients.iter().map(|(actor, last)| (actor.0 & (u64::MAX >> AGE_BITS), *last))
 }
 
-fn parts_of(request: RequestId) -> (u64, Counter) {
+fn split_request_id(request: RequestId) -> (u64, Counter) {
     // Use multiplicative hashing, because client IDs may differ in their high bits as well as in
     // their low bits.
     let client = ((request.0 >> 64) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> AGE_BITS;

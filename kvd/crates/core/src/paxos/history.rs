@@ -84,7 +84,7 @@ impl History {
 
     /// Returns whether this write is recorded, in which case every later write is recorded or
     /// fenced.
-    pub(super) fn reaches_back_to(&self, request: RequestId) -> bool {
+    pub(super) fn contains_write(&self, request: RequestId) -> bool {
         self.writes.iter().any(|entry| entry.request == request)
     }
 

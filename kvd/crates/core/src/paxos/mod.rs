@@ -30,10 +30,10 @@ mod tests;
 
 use crate::id::{Incarnation, RequestId};
 use crate::version::hlc::Counter;
-use crate::version::object::{Mine, Object, Rank, Record};
+use crate::version::object::{LocalActor, Object, Rank, Record};
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
-use clients::Clients;
+use clients::ClientTable;
 use history::History;
 
 /// The version of a key that was never written, or whose tombstone has been collected.
@@ -92,12 +92,12 @@ impl Lease {
 
 /// A request from a proposer to an acceptor.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum AcceptorRequest {
     /// Phase 1: promise to reject lower ballots, and return the accepted state.
     Promise(Ballot),
     /// Phase 2: accept `register` if `ballot` is still the promised ballot. The acceptor also
     /// promises `next`, so that the proposer can skip phase 1 of its next round.
-    Take {
+    Accept {
         /// The ballot of the proposal.
         ballot: Ballot,
         /// The proposed state.
@@ -109,11 +109,11 @@ pub enum Ask {
 
 /// An acceptor's rejection, with the highest ballot that it has promised or accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Refused(pub Ballot);
+pub struct BallotRejected(pub Ballot);
 
 impl Register {
     /// Wraps a stored object, which must be either a complete copy or empty.
-    pub fn of(copy: Object) -> Self {
+    pub fn from_object(copy: Object) -> Self {
         Self(copy)
     }
 
@@ -128,14 +128,15 @@ impl Register {
     }
 
     /// Returns the ballot of the accepted state, or the lowest ballot if nothing has been accepted.
-    pub fn taken(&self) -> Ballot {
-        let taken = self.0.newest().map(|(rank, dot)| Ballot { time: rank.0, tag: dot.actor.0 });
-        taken.unwrap_or_default()
+    pub fn accepted_ballot(&self) -> Ballot {
+        let accepted =
+            self.0.ranked_write().map(|(rank, dot)| Ballot { time: rank.0, tag: dot.actor.0 });
+        accepted.unwrap_or_default()
     }
 
     /// Returns the highest promised ballot.
-    pub fn promised(&self) -> Ballot {
-        let parts = self.0.mine().map(|mine| mine.incarnation.0);
+    pub fn promised_ballot(&self) -> Ballot {
+        let parts = self.0.local_actor().map(|mine| mine.incarnation.0);
         parts.map_or_else(Ballot::default, |parts| Ballot {
             time: (parts >> 64) as u64,
             tag: parts as u64,
@@ -145,35 +146,43 @@ impl Register {
     /// Returns the register with its promised ballot set to `ballot`.
     pub fn with_promise(self, ballot: Ballot) -> Self {
         let incarnation = Incarnation(u128::from(ballot.time) << 64 | u128::from(ballot.tag));
-        Self(self.0.with_mine(Some(Mine { incarnation, actor: Actor(0) })))
+        Self(self.0.with_local_actor(Some(LocalActor { incarnation, actor: Actor(0) })))
     }
 
     /// Processes a proposer's request and returns the new state to store. `floor` is the time up to
     /// which the replica may have discarded ballots, for this key or any other.
-    pub fn answer(self, ask: Ask, floor: u64) -> Result<Self, Refused> {
-        let above = self.promised().max(self.taken()).max(Ballot { time: floor, tag: u64::MAX });
-        match ask {
-            Ask::Promise(ballot) if ballot > above => Ok(self.with_promise(ballot)),
+    pub fn handle_request(
+        self,
+        request: AcceptorRequest,
+        floor: u64,
+    ) -> Result<Self, BallotRejected> {
+        let above = self
+            .promised_ballot()
+            .max(self.accepted_ballot())
+            .max(Ballot { time: floor, tag: u64::MAX });
+        match request {
+            AcceptorRequest::Promise(ballot) if ballot > above => Ok(self.with_promise(ballot)),
             // Accepting requires a promise for this exact ballot, because a replica without one may
             // have discarded a higher promise. The replica may also have learned a state with a
             // higher ballot since it promised.
-            Ask::Take { ballot, register, next }
-                if ballot == self.promised() && ballot > self.taken() =>
+            AcceptorRequest::Accept { ballot, register, next }
+                if ballot == self.promised_ballot() && ballot > self.accepted_ballot() =>
             {
                 Ok(register.with_promise(next.max(ballot)))
             }
-            _ => Err(Refused(above)),
+            _ => Err(BallotRejected(above)),
         }
     }
 
     /// Adopts the state that another replica accepted, as if the accept request had arrived here in
     /// time. Returns whether the state was adopted.
     pub fn learn(&mut self, other: &Self) -> bool {
-        let is_news = other.taken() > self.taken() && other.taken() >= self.promised();
-        if is_news {
+        let is_newer = other.accepted_ballot() > self.accepted_ballot()
+            && other.accepted_ballot() >= self.promised_ballot();
+        if is_newer {
             self.0.merge(&other.0);
         }
-        is_news
+        is_newer
     }
 
     /// Returns the current value, or `None` if the key is unwritten or deleted.
@@ -184,7 +193,7 @@ impl Register {
     /// Returns the lease of the value, if it has a TTL.
     pub fn lease(&self) -> Option<Lease> {
         let ttl_ms = self.value().and_then(change::ttl_of)?;
-        let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.name())?;
+        let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.version())?;
         Some(Lease { origin, ttl_ms })
     }
 
@@ -194,7 +203,7 @@ impl Register {
     }
 
     /// Returns the version of the last write, or `None` if there has been none.
-    pub fn name(&self) -> Option<Dot> {
+    pub fn version(&self) -> Option<Dot> {
         let ballot = self.0.siblings().keys().next()?;
         let dots = self.0.clock().dots();
         Some(*dots.iter().find(|dot| *dot != ballot).unwrap_or(ballot))
@@ -203,34 +212,37 @@ impl Register {
 
     /// Returns the version that an applied request created, or [`SUPERSEDED`] if other writes
     /// followed it.
-    pub fn name_of(&self, request: RequestId) -> Dot {
-        self.name().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
+    pub fn version_of(&self, request: RequestId) -> Dot {
+        self.version().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
     }
 
     /// Returns the context that matches the current state. The context of a deleted key also
     /// matches after its tombstone is collected, because clients cannot observe collection.
     pub fn context(&self) -> Clock {
-        match self.name() {
+        match self.version() {
             None => Clock::new(),
-            Some(name) if self.value().is_some() => Clock::of_dots([name]),
-            Some(name) => Clock::of_dots([name, UNWRITTEN]),
+            Some(version) if self.value().is_some() => Clock::from_dots([version]),
+            Some(version) => Clock::from_dots([version, UNWRITTEN]),
         }
     }
 
     /// Returns the newest ballot or version time in the register. A replica that drops the register
     /// must promise only later ballots.
     pub fn newest_time(&self) -> u64 {
-        self.taken().max(self.promised()).time.max(self.name().map_or(0, |name| name.counter.0))
+        self.accepted_ballot()
+            .max(self.promised_ballot())
+            .time
+            .max(self.version().map_or(0, |version| version.counter.0))
     }
 
     /// Returns whether this replica's accepted ballot is at least as high as that of `other`.
-    pub fn has_all_of(&self, other: &Self) -> bool {
-        self.taken() >= other.taken()
+    pub fn is_up_to_date_with(&self, other: &Self) -> bool {
+        self.accepted_ballot() >= other.accepted_ballot()
     }
 
     /// Returns the request ID of the last write.
     pub fn last_request(&self) -> Option<RequestId> {
-        self.name().and(self.0.siblings().values().next()).map(|record| record.request)
+        self.version().and(self.0.siblings().values().next()).map(|record| record.request)
     }
 
     /// Returns whether the register has a request history, and therefore records rejected requests.
@@ -242,12 +254,12 @@ impl Register {
         History::decode(self.0.history())
     }
 
-    fn clients(&self) -> &Clients {
+    fn clients(&self) -> &ClientTable {
         self.0.clock().upto()
     }
 
     /// Returns the same state under a different ballot.
-    pub fn proposed(&self, ballot: Ballot) -> Self {
+    pub fn with_ballot(&self, ballot: Ballot) -> Self {
         match self.is_blank() {
             true => Self::default(),
             false => self.with_encoded_history(self.0.history().clone(), ballot),
@@ -260,15 +272,20 @@ impl Register {
     }
 
     fn with_encoded_history(&self, history: Bytes, ballot: Ballot) -> Self {
-        let tombstone =
-            Record { value: None, request: RequestId(0), checksum: 0, rank: None, ends_ms: None };
+        let tombstone = Record {
+            value: None,
+            request: RequestId(0),
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+        };
         let record = self.0.siblings().values().next().cloned().unwrap_or(tombstone);
-        let name = self.name().unwrap_or(UNWRITTEN);
-        Self::made_of((self.clients().clone(), history), name, record, ballot)
+        let version = self.version().unwrap_or(UNWRITTEN);
+        Self::from_parts((self.clients().clone(), history), version, record, ballot)
     }
 
     /// Returns the state after a write. Without a history, the client table records the request.
-    fn written(
+    fn after_write(
         &self,
         record: Record,
         history: Option<&History>,
@@ -276,21 +293,26 @@ impl Register {
         now_ms: u64,
     ) -> Self {
         let requests = match history {
-            None => (clients::after(self.clients(), record.request), Bytes::new()),
-            Some(history) if history.has_evicted_writes() => (Clients::new(), history.encode()),
+            None => (clients::with_request(self.clients(), record.request), Bytes::new()),
+            Some(history) if history.has_evicted_writes() => (ClientTable::new(), history.encode()),
             Some(history) => (self.clients().clone(), history.encode()),
         };
         // A ballot that was promised with the previous write is as old as that write, but clients
         // read the write time and the expiry time from the version.
-        let after_last = self.name().map_or(0, |name| name.counter.0.saturating_add(1));
+        let after_last = self.version().map_or(0, |version| version.counter.0.saturating_add(1));
         let time = ballot.time.max(Counter::at_ms(now_ms).0).max(after_last);
-        Self::made_of(requests, Ballot { time, ..ballot }.dot(), record, ballot)
+        Self::from_parts(requests, Ballot { time, ..ballot }.dot(), record, ballot)
     }
 
-    fn made_of(requests: (Clients, Bytes), name: Dot, record: Record, ballot: Ballot) -> Self {
+    fn from_parts(
+        requests: (ClientTable, Bytes),
+        version: Dot,
+        record: Record,
+        ballot: Ballot,
+    ) -> Self {
         let (clients, history) = requests;
         let record = Record { rank: Some(Rank(ballot.time)), ..record };
-        let clock = Clock::from_parts(clients, [name, ballot.dot()].into());
+        let clock = Clock::from_parts(clients, [version, ballot.dot()].into());
         Self(Object::from_parts(clock, [(ballot.dot(), record)]).with_history(history))
     }
 }

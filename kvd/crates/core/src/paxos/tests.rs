@@ -2,7 +2,7 @@
 //! Each client either appends its own number to the value or reads it, so every result shows
 //! exactly which writes preceded it.
 
-use super::round::{Round, Stand};
+use super::round::{Round, RoundStatus};
 use super::*;
 use crate::id::Uid;
 use crate::placement::preference::WriteSet;
@@ -21,27 +21,27 @@ enum Bug {
     /// A promise is acknowledged before it is durable.
     PromiseNotOnDisk,
     /// An accepted state is acknowledged before it is durable.
-    TakenNotOnDisk,
+    AcceptNotOnDisk,
     /// A read returns the newest state even if it is not decided.
     ReadWithoutWriting,
     /// An acceptor accepts a proposal despite having promised a higher ballot.
-    TakesBelowItsPromise,
+    AcceptsBelowPromise,
     /// Anti-entropy copies accepted states without regard to promises.
-    LearnsBelowItsPromise,
+    LearnsBelowPromise,
     /// A replica that lost its data takes part in quorums immediately.
-    ForgetfulVote,
+    VotesAfterDataLoss,
     /// A promise made before a replica lost its data still counts.
-    PromiseOfAnotherLife,
+    PromiseFromOldIncarnation,
     /// The proposer uses the first promised state instead of the one with the highest ballot.
-    FirstAnswerCounts,
+    UsesFirstResponse,
     /// A single replica counts as a quorum.
     NoMajority,
 }
 
 /// A SplitMix64 random number generator. The simulation needs only reproducibility from it.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -57,26 +57,26 @@ impl Chance {
 
 #[derive(Default)]
 struct Replica {
-    held: Register,
+    in_memory: Register,
     on_disk: Register,
     /// The number of times the replica has restarted with no data.
-    life: u32,
+    incarnation: u32,
     /// The incarnation that this replica knows for each other replica.
-    lives: [u32; REPLICAS],
-    has_no_vote: bool,
-    top: u64,
+    incarnations: [u32; REPLICAS],
+    is_recovering: bool,
+    max_ballot_time: u64,
     floor: u64,
 }
 
 struct Client {
     reads: bool,
-    ahead: u64,
+    clock_offset_ms: u64,
     began: usize,
     round: Round,
     number: usize,
     ballot: Ballot,
     /// The incarnations of the replicas that promised.
-    lives: BTreeMap<usize, u32>,
+    incarnations: BTreeMap<usize, u32>,
     proposed: Option<Register>,
     ended: Option<(usize, Vec<u8>)>,
     /// The ballot that the acceptors promised along with accepting, and the decided state, for a
@@ -85,17 +85,28 @@ struct Client {
 }
 
 enum Message {
-    Asked { client: usize, number: usize, to: usize, ask: Ask, lives: BTreeMap<usize, u32> },
-    Said { asked: (usize, usize, bool), from: usize, life: u32, said: Result<Register, Refused> },
+    Request {
+        client: usize,
+        number: usize,
+        to: usize,
+        request: AcceptorRequest,
+        incarnations: BTreeMap<usize, u32>,
+    },
+    Response {
+        request_key: (usize, usize, bool),
+        from: usize,
+        incarnation: u32,
+        result: Result<Register, BallotRejected>,
+    },
 }
 
-struct World {
+struct Simulation {
     bug: Bug,
-    chance: Chance,
+    rng: Rng,
     step: usize,
     replicas: [Replica; REPLICAS],
     clients: Vec<Client>,
-    under_way: Vec<Message>,
+    in_flight: Vec<Message>,
     /// The leases in the decided states that clients saw.
     leases: Vec<Lease>,
 }
@@ -104,7 +115,7 @@ fn uid(at: usize) -> Uid {
     Uid(at as u128 + 1)
 }
 
-fn list(register: &Register) -> Vec<u8> {
+fn decode_list(register: &Register) -> Vec<u8> {
     match register.value().and_then(|record| record.value.as_ref()) {
         Some(value) => value.stored().to_vec(),
         None => Vec::new(),
@@ -112,30 +123,30 @@ fn list(register: &Register) -> Vec<u8> {
 }
 
 /// Returns the state after `client` appends its number to `current`.
-fn appended(there: &Register, client: usize, ballot: Ballot) -> Register {
-    let value = [&list(there)[..], &[client as u8]].concat();
+fn appended(current: &Register, client: usize, ballot: Ballot) -> Register {
+    let value = [&decode_list(current)[..], &[client as u8]].concat();
     let record = Record {
         value: Some(Value::Plain(Bytes::from(value))),
         request: RequestId(client as u128 + 1),
         checksum: 0,
         rank: None,
-        ends_ms: Some(change::end_after(1)),
+        expires_at_ms: Some(change::encode_ttl(1)),
     };
     // Like an increment, the append keeps the lease that the first write started.
     let mut history = History::default();
-    history.ttl_origin = there.lease().map(|lease| lease.origin);
-    there.written(record, Some(&history), ballot, 0)
+    history.ttl_origin = current.lease().map(|lease| lease.origin);
+    current.after_write(record, Some(&history), ballot, 0)
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, bug: Bug) -> Self {
         Self {
             bug,
-            chance: Chance(seed),
+            rng: Rng(seed),
             step: 0,
             replicas: Default::default(),
             clients: Vec::new(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             leases: Vec::new(),
         }
     }
@@ -143,24 +154,24 @@ impl World {
     fn run(mut self) -> Result<(), String> {
         while self.step < 1500 {
             self.step += 1;
-            match self.chance.below(40) {
+            match self.rng.below(40) {
                 0 if self.clients.len() < CLIENTS => {
                     let ended = self.clients.iter().rposition(|client| client.next.is_some());
-                    match ended.filter(|_| self.chance.one_in(2)) {
-                        Some(from) => self.go_on(from),
-                        None => self.begin(),
+                    match ended.filter(|_| self.rng.one_in(2)) {
+                        Some(from) => self.continue_from(from),
+                        None => self.start_client(),
                     }
                 }
-                1 => self.spread(),
-                2 if self.chance.one_in(3) => self.crash(),
-                3 if self.chance.one_in(4) => self.lose_data(),
-                4 => self.come_back(),
-                5 => self.try_again(),
-                _ if self.under_way.is_empty() => {}
+                1 => self.run_anti_entropy(),
+                2 if self.rng.one_in(3) => self.crash(),
+                3 if self.rng.one_in(4) => self.lose_data(),
+                4 => self.recover_replica(),
+                5 => self.retry_client(),
+                _ if self.in_flight.is_empty() => {}
                 _ => {
-                    let at = self.chance.below(self.under_way.len());
-                    let message = self.under_way.swap_remove(at);
-                    if !self.chance.one_in(12) {
+                    let at = self.rng.below(self.in_flight.len());
+                    let message = self.in_flight.swap_remove(at);
+                    if !self.rng.one_in(12) {
                         self.deliver(message);
                     }
                 }
@@ -169,136 +180,158 @@ impl World {
         self.check()
     }
 
-    fn begin(&mut self) {
+    fn start_client(&mut self) {
         let client = Client {
-            reads: self.chance.one_in(3),
+            reads: self.rng.one_in(3),
             // Some clocks are far behind the others.
-            ahead: [0, 5, 1000][self.chance.below(3)],
+            clock_offset_ms: [0, 5, 1000][self.rng.below(3)],
             began: self.step,
             round: Round::new(Vec::new()),
             number: 0,
             ballot: Ballot::default(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             proposed: None,
             ended: None,
             next: None,
         };
         self.clients.push(client);
-        self.ask_for_promises(self.clients.len() - 1);
+        self.send_prepare(self.clients.len() - 1);
     }
 
     /// Starts a new round for a random client that has not finished.
-    fn try_again(&mut self) {
+    fn retry_client(&mut self) {
         if self.clients.is_empty() {
             return;
         }
-        let at = self.chance.below(self.clients.len());
+        let at = self.rng.below(self.clients.len());
         if self.clients[at].ended.is_none() && self.clients[at].number < ROUNDS_MAX {
-            self.ask_for_promises(at);
+            self.send_prepare(at);
         }
     }
 
-    fn ask_for_promises(&mut self, at: usize) {
+    fn send_prepare(&mut self, at: usize) {
         let needed = if self.bug == Bug::NoMajority { 1 } else { 2 };
-        let tag = self.chance.below(usize::MAX) as u64;
+        let tag = self.rng.below(usize::MAX) as u64;
         let client = &mut self.clients[at];
-        let now_ms = self.step as u64 / 8 + client.ahead;
-        client.ballot = Ballot::above(client.ballot.max(client.round.above()), now_ms, tag);
+        let now_ms = self.step as u64 / 8 + client.clock_offset_ms;
+        client.ballot =
+            Ballot::above(client.ballot.max(client.round.highest_ballot()), now_ms, tag);
         client.round =
             Round::new(vec![WriteSet { members: (0..REPLICAS).map(uid).collect(), needed }]);
         client.number += 1;
         client.proposed = None;
-        client.lives.clear();
-        let (number, ask) = (client.number, Ask::Promise(client.ballot));
+        client.incarnations.clear();
+        let (number, request) = (client.number, AcceptorRequest::Promise(client.ballot));
         for to in 0..REPLICAS {
-            let (ask, lives) = (ask.clone(), BTreeMap::new());
-            self.under_way.push(Message::Asked { client: at, number, to, ask, lives });
+            let (request, incarnations) = (request.clone(), BTreeMap::new());
+            self.in_flight.push(Message::Request { client: at, number, to, request, incarnations });
         }
     }
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Asked { client, number, to, ask, lives } => {
+            Message::Request { client, number, to, request: ask, incarnations: lives } => {
                 let bug = self.bug;
                 let replica = &mut self.replicas[to];
-                let is_of_another_life = lives.iter().any(|(of, life)| replica.lives[*of] > *life);
-                if replica.has_no_vote || (is_of_another_life && bug != Bug::PromiseOfAnotherLife) {
+                let is_from_old_incarnation =
+                    lives.iter().any(|(of, incarnation)| replica.incarnations[*of] > *incarnation);
+                if replica.is_recovering
+                    || (is_from_old_incarnation && bug != Bug::PromiseFromOldIncarnation)
+                {
                     return;
                 }
-                let promised = replica.held.clone();
-                let (takes, ballot) = match &ask {
-                    Ask::Promise(ballot) => (false, *ballot),
-                    Ask::Take { next, .. } => (true, *next),
+                let promised = replica.in_memory.clone();
+                let (is_accept, ballot) = match &ask {
+                    AcceptorRequest::Promise(ballot) => (false, *ballot),
+                    AcceptorRequest::Accept { next, .. } => (true, *next),
                 };
-                let mut said = match (&ask, bug) {
-                    (Ask::Take { ballot, register, .. }, Bug::TakesBelowItsPromise) => {
-                        Ok(register.clone().with_promise(*ballot))
-                    }
-                    _ => replica.held.clone().answer(ask, replica.floor),
+                let mut result = match (&ask, bug) {
+                    (
+                        AcceptorRequest::Accept { ballot, register, .. },
+                        Bug::AcceptsBelowPromise,
+                    ) => Ok(register.clone().with_promise(*ballot)),
+                    _ => replica.in_memory.clone().handle_request(ask, replica.floor),
                 };
-                if let Ok(next) = &said {
-                    replica.held = next.clone();
-                    replica.top = replica.top.max(ballot.time);
-                    if bug != (if takes { Bug::TakenNotOnDisk } else { Bug::PromiseNotOnDisk }) {
+                if let Ok(next) = &result {
+                    replica.in_memory = next.clone();
+                    replica.max_ballot_time = replica.max_ballot_time.max(ballot.time);
+                    if bug != (if is_accept { Bug::AcceptNotOnDisk } else { Bug::PromiseNotOnDisk })
+                    {
                         replica.on_disk = next.clone();
                     }
                 }
-                if !takes && said.is_ok() {
-                    said = Ok(promised); // a promise returns the previous state
+                if !is_accept && result.is_ok() {
+                    result = Ok(promised); // a promise returns the previous state
                 }
-                let life = replica.life;
-                let asked = (client, number, takes);
-                self.under_way.push(Message::Said { asked, from: to, life, said });
+                let incarnation = replica.incarnation;
+                let request_key = (client, number, is_accept);
+                self.in_flight.push(Message::Response {
+                    request_key,
+                    from: to,
+                    incarnation,
+                    result,
+                });
             }
-            Message::Said { asked: (at, number, takes), from, life, said } => {
+            Message::Response {
+                request_key: (at, number, is_accept),
+                from,
+                incarnation,
+                result,
+            } => {
                 let client = &self.clients[at];
-                let is_late = client.number != number || client.proposed.is_some() != takes;
+                let is_late = client.number != number || client.proposed.is_some() != is_accept;
                 if !is_late && client.ended.is_none() {
-                    self.hear(at, from, life, said);
+                    self.handle_response(at, from, incarnation, result);
                 }
             }
         }
     }
 
-    fn hear(&mut self, at: usize, from: usize, life: u32, said: Result<Register, Refused>) {
+    fn handle_response(
+        &mut self,
+        at: usize,
+        from: usize,
+        incarnation: u32,
+        result: Result<Register, BallotRejected>,
+    ) {
         let (step, bug) = (self.step, self.bug);
         let client = &mut self.clients[at];
         let is_proposed = client.proposed.is_some();
-        let stand = match said {
-            Err(refused) => client.round.fail(uid(from), Some(refused)),
-            Ok(_) if is_proposed => client.round.take(uid(from)),
+        let status = match result {
+            Err(refused) => client.round.record_failure(uid(from), Some(refused)),
+            Ok(_) if is_proposed => client.round.record_accept(uid(from)),
             Ok(register) => {
-                client.lives.insert(from, life);
-                client.round.promise(uid(from), register)
+                client.incarnations.insert(from, incarnation);
+                client.round.record_promise(uid(from), register)
             }
         };
-        match (stand, client.proposed.clone()) {
-            (Stand::Open, _) => {}
-            (Stand::Lost, _) => {
+        match (status, client.proposed.clone()) {
+            (RoundStatus::Pending, _) => {}
+            (RoundStatus::Failed, _) => {
                 if client.number < ROUNDS_MAX {
-                    self.ask_for_promises(at);
+                    self.send_prepare(at);
                 }
             }
-            (Stand::Met, Some(proposed)) => {
-                client.ended = Some((step, list(&proposed)));
+            (RoundStatus::QuorumReached, Some(proposed)) => {
+                client.ended = Some((step, decode_list(&proposed)));
                 self.leases.extend(proposed.lease());
                 client.next = Some((Ballot { time: client.ballot.time, tag: u64::MAX }, proposed));
             }
-            (Stand::Met, None) => {
-                let (mut there, is_decided) = client.round.there();
-                if bug == Bug::FirstAnswerCounts {
-                    there = client.round.first().clone();
+            (RoundStatus::QuorumReached, None) => {
+                let (mut current, is_decided) = client.round.newest_accepted();
+                if bug == Bug::UsesFirstResponse {
+                    current = client.round.first_promise().clone();
                 }
                 if client.reads && (is_decided || bug == Bug::ReadWithoutWriting) {
-                    client.ended = Some((step, list(&there)));
-                    self.leases.extend(there.lease());
+                    client.ended = Some((step, decode_list(&current)));
+                    self.leases.extend(current.lease());
                     return;
                 }
                 let mine = at as u8;
-                let next = if client.reads || list(&there).contains(&mine) {
-                    there.proposed(client.ballot)
+                let next = if client.reads || decode_list(&current).contains(&mine) {
+                    current.with_ballot(client.ballot)
                 } else {
-                    appended(&there, at, client.ballot)
+                    appended(&current, at, client.ballot)
                 };
                 self.propose(at, next);
             }
@@ -311,79 +344,84 @@ impl World {
         let (number, ballot) = (client.number, client.ballot);
         let next = Ballot { time: ballot.time, tag: u64::MAX };
         for to in client.round.propose() {
-            let (to, lives) = (to.0 as usize - 1, client.lives.clone());
-            let ask = Ask::Take { ballot, register: register.clone(), next };
-            self.under_way.push(Message::Asked { client: at, number, to, ask, lives });
+            let (to, incarnations) = (to.0 as usize - 1, client.incarnations.clone());
+            let request = AcceptorRequest::Accept { ballot, register: register.clone(), next };
+            self.in_flight.push(Message::Request { client: at, number, to, request, incarnations });
         }
     }
 
     /// Starts a client that continues from the finished round of another client on the same node,
     /// using the ballot that the acceptors already promised.
-    fn go_on(&mut self, from: usize) {
+    fn continue_from(&mut self, from: usize) {
         let before = &mut self.clients[from];
-        let Some((ballot, there)) = before.next.take() else { return };
-        let takers: Vec<Uid> = before.round.takers().iter().copied().collect();
-        let lives = before.lives.clone();
+        let Some((ballot, current)) = before.next.take() else { return };
+        let acceptors: Vec<Uid> = before.round.acceptors().iter().copied().collect();
+        let incarnations = before.incarnations.clone();
         let at = self.clients.len();
-        self.begin();
-        self.under_way.truncate(self.under_way.len() - REPLICAS); // discard the prepare messages, which this client skips
+        self.start_client();
+        self.in_flight.truncate(self.in_flight.len() - REPLICAS); // discard the prepare messages, which this client skips
         let client = &mut self.clients[at];
         let sets = vec![WriteSet { members: (0..REPLICAS).map(uid).collect(), needed: 2 }];
-        client.round = Round::after(sets, &takers, &there);
-        (client.ballot, client.lives, client.reads) = (ballot, lives, false);
-        let next = appended(&there, at, ballot);
+        client.round = Round::continue_from(sets, &acceptors, &current);
+        (client.ballot, client.incarnations, client.reads) = (ballot, incarnations, false);
+        let next = appended(&current, at, ballot);
         self.propose(at, next);
     }
 
     /// Copies one replica's accepted state to another, as anti-entropy does.
-    fn spread(&mut self) {
-        let (from, to) = (self.chance.below(REPLICAS), self.chance.below(REPLICAS));
-        let theirs = self.replicas[from].held.clone();
+    fn run_anti_entropy(&mut self) {
+        let (from, to) = (self.rng.below(REPLICAS), self.rng.below(REPLICAS));
+        let theirs = self.replicas[from].in_memory.clone();
         let replica = &mut self.replicas[to];
         match self.bug {
-            Bug::LearnsBelowItsPromise if theirs.taken() > replica.held.taken() => {
-                let promised = replica.held.promised();
-                replica.held = theirs.with_promise(promised);
+            Bug::LearnsBelowPromise
+                if theirs.accepted_ballot() > replica.in_memory.accepted_ballot() =>
+            {
+                let promised = replica.in_memory.promised_ballot();
+                replica.in_memory = theirs.with_promise(promised);
             }
-            _ => _ = replica.held.learn(&theirs),
+            _ => _ = replica.in_memory.learn(&theirs),
         }
-        replica.on_disk = replica.held.clone();
+        replica.on_disk = replica.in_memory.clone();
     }
 
     fn crash(&mut self) {
-        let at = self.chance.below(REPLICAS);
-        self.replicas[at].held = self.replicas[at].on_disk.clone();
+        let at = self.rng.below(REPLICAS);
+        self.replicas[at].in_memory = self.replicas[at].on_disk.clone();
         let is_there = |message: &Message| match message {
-            Message::Asked { to, .. } => *to != at,
-            Message::Said { from, .. } => *from != at,
+            Message::Request { to, .. } => *to != at,
+            Message::Response { from, .. } => *from != at,
         };
-        self.under_way.retain(is_there);
+        self.in_flight.retain(is_there);
     }
 
     /// Wipes one replica, unless another is still recovering. Losing two at once can lose data.
     fn lose_data(&mut self) {
-        if self.replicas.iter().any(|replica| replica.has_no_vote) {
+        if self.replicas.iter().any(|replica| replica.is_recovering) {
             return;
         }
-        let at = self.chance.below(REPLICAS);
-        let (life, lives) = (self.replicas[at].life + 1, self.replicas[at].lives);
-        let has_no_vote = self.bug != Bug::ForgetfulVote;
-        self.replicas[at] = Replica { life, lives, has_no_vote, ..Replica::default() };
+        let at = self.rng.below(REPLICAS);
+        let (incarnation, incarnations) =
+            (self.replicas[at].incarnation + 1, self.replicas[at].incarnations);
+        let is_recovering = self.bug != Bug::VotesAfterDataLoss;
+        self.replicas[at] =
+            Replica { incarnation, incarnations, is_recovering, ..Replica::default() };
     }
 
     /// Completes the recovery of a wiped replica: it synchronizes with all other replicas, which
     /// learn of its new incarnation.
-    fn come_back(&mut self) {
-        let Some(at) = (0..REPLICAS).find(|at| self.replicas[*at].has_no_vote) else { return };
+    fn recover_replica(&mut self) {
+        let Some(at) = (0..REPLICAS).find(|at| self.replicas[*at].is_recovering) else { return };
         for other in (0..REPLICAS).filter(|other| *other != at) {
-            self.replicas[other].lives[at] = self.replicas[at].life;
-            let (theirs, top) = (self.replicas[other].held.clone(), self.replicas[other].top);
+            self.replicas[other].incarnations[at] = self.replicas[at].incarnation;
+            let (theirs, top) =
+                (self.replicas[other].in_memory.clone(), self.replicas[other].max_ballot_time);
             let replica = &mut self.replicas[at];
-            replica.held.learn(&theirs);
+            replica.in_memory.learn(&theirs);
             replica.floor = replica.floor.max(top);
         }
-        self.replicas[at].on_disk = self.replicas[at].held.clone();
-        self.replicas[at].has_no_vote = false;
+        self.replicas[at].on_disk = self.replicas[at].in_memory.clone();
+        self.replicas[at].is_recovering = false;
     }
 
     /// Checks linearizability: all results must be prefixes of one growing list, consistent with
@@ -413,8 +451,10 @@ impl World {
                 let is_behind = later.len() < earlier.len()
                     || (later.len() == earlier.len() && !reads && before != after);
                 if at < began && is_behind {
-                    return Err(format!("client {after} started after client {before} saw {earlier:?}, but saw \
-                         {later:?}"));
+                    return Err(format!(
+                        "client {after} started after client {before} saw {earlier:?}, but saw \
+                         {later:?}"
+                    ));
                 }
             }
         }
@@ -423,10 +463,10 @@ impl World {
 }
 
 #[test]
-fn whatever_the_network_and_the_replicas_do_there_is_one_order() {
+fn history_is_linearizable_under_network_and_replica_faults() {
     let mut ended = 0;
     for seed in 0..6000 {
-        let world = World::new(seed, Bug::None);
+        let world = Simulation::new(seed, Bug::None);
         ended += 1;
         if let Err(error) = world.run() {
             panic!("seed {seed}: {error}");
@@ -436,40 +476,44 @@ fn whatever_the_network_and_the_replicas_do_there_is_one_order() {
 }
 
 #[test]
-fn every_mistake_is_found() {
+fn every_injected_bug_is_detected() {
     for bug in [
         Bug::PromiseNotOnDisk,
-        Bug::TakenNotOnDisk,
+        Bug::AcceptNotOnDisk,
         Bug::ReadWithoutWriting,
-        Bug::TakesBelowItsPromise,
-        Bug::LearnsBelowItsPromise,
-        Bug::ForgetfulVote,
-        Bug::PromiseOfAnotherLife,
-        Bug::FirstAnswerCounts,
+        Bug::AcceptsBelowPromise,
+        Bug::LearnsBelowPromise,
+        Bug::VotesAfterDataLoss,
+        Bug::PromiseFromOldIncarnation,
+        Bug::UsesFirstResponse,
         Bug::NoMajority,
     ] {
-        let found = (0..200_000).find(|seed| World::new(*seed, bug).run().is_err());
+        let found = (0..200_000).find(|seed| Simulation::new(*seed, bug).run().is_err());
         assert!(found.is_some(), "{bug:?}");
         eprintln!("{bug:?}: seed {}", found.unwrap_or_default());
     }
 }
 
 #[test]
-fn what_was_learned_since_is_not_replaced_by_what_is_older() {
+fn learned_state_is_not_replaced_by_an_older_proposal() {
     let ballot = |time| Ballot { time, tag: 1 };
     let record = Record {
         value: Some(Value::Plain("v".into())),
         request: RequestId(1),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        expires_at_ms: None,
     };
-    let made = |time| Register::default().written(record.clone(), None, ballot(time), 0);
-    let mut register = Register::default().answer(Ask::Promise(ballot(3)), 0).unwrap();
+    let made = |time| Register::default().after_write(record.clone(), None, ballot(time), 0);
+    let mut register =
+        Register::default().handle_request(AcceptorRequest::Promise(ballot(3)), 0).unwrap();
     assert!(!register.learn(&made(2)), "a state below the promised ballot should be ignored");
     assert!(register.learn(&made(5)));
     assert_eq!(
-        register.answer(Ask::Take { ballot: ballot(3), register: made(3), next: ballot(4) }, 0),
-        Err(Refused(ballot(5)))
+        register.handle_request(
+            AcceptorRequest::Accept { ballot: ballot(3), register: made(3), next: ballot(4) },
+            0
+        ),
+        Err(BallotRejected(ballot(5)))
     );
 }

@@ -35,9 +35,9 @@ mod config;
 mod marks;
 mod progress;
 
-pub use config::{Config, Coverage, Part, Source, SyncTask};
-pub use marks::{Mark, Marks, Parts};
-pub use progress::Progress;
+pub use config::{Coverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
+pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
+pub use progress::TransitionProgress;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
@@ -46,24 +46,24 @@ use std::sync::{Arc, OnceLock};
 
 /// The maximum number of active layouts. At this limit, changes are rejected, except for the
 /// removal of a node, which is how an operator unblocks the cluster.
-pub const OPEN_MAX: usize = 16;
+pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
 /// The maximum number of active layouts for a change that only updates addresses. Nodes make such
 /// changes automatically and must not become unreachable because another node stays down.
-pub const ADDRESSES_MAX: usize = 32;
+pub const ACTIVE_LAYOUTS_FOR_ADDRESS_MAX: usize = 32;
 
 /// The maximum number of layouts that a node can track, limited by the width of the bit set. Each
 /// side of a network partition may reach [`ACTIVE_LAYOUTS_MAX`]. In addition, with concurrent
 /// changes each node merges those that it has received so far. These intermediate merges can differ
 /// between nodes and remain until the history settles.
-const LAYOUTS_MAX: usize = Bits::BITS as usize;
+const LAYOUTS_MAX: usize = BitSet::BITS as usize;
 
 /// A bit set of layouts or configs, indexed by position.
-type Bits = u128;
+type BitSet = u128;
 
 /// The number of superseded layouts whose IDs are retained. A node that misses more layouts than
 /// this must be removed and added again.
-pub const PAST_MAX: usize = 1024;
+pub const PAST_LAYOUTS_MAX: usize = 1024;
 
 /// The number of most recent superseded layouts whose notes are retained.
 pub const NOTES_MAX: usize = 64;
@@ -71,7 +71,7 @@ pub const NOTES_MAX: usize = 64;
 /// The amount by which settling advances the stamp of the rebalancing settings. The jump ensures
 /// that settings changed concurrently on other nodes, for the transition that just ended, do not
 /// outlive it.
-const SETTLED_STAMPS: u64 = 1 << 16;
+const SETTLE_STAMP_INCREMENT: u64 = 1 << 16;
 
 /// The reason a layout history cannot be built or extended.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -98,7 +98,7 @@ pub enum HistoryError {
 
 /// A record of a superseded layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Past {
+pub struct PastLayout {
     /// The ID of the layout.
     pub id: LayoutId,
     /// The depth of the layout.
@@ -111,11 +111,11 @@ pub struct Past {
 
 /// The record of a settled layout.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Settled {
+pub struct SettledLayout {
     /// The time the layout settled, in Unix milliseconds.
     pub at_ms: u64,
     /// The superseded layouts that preceded it, oldest first.
-    pub past: Vec<Past>,
+    pub past: Vec<PastLayout>,
 }
 
 /// The operator's settings for rebalancing.
@@ -123,7 +123,7 @@ pub struct Settled {
 /// When two versions conflict, the greater one wins. That is the one with the later stamp, and ties
 /// are broken identically on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Control {
+pub struct RebalanceControl {
     /// A logical clock that increases with every change to the settings.
     pub stamp: u64,
     /// Whether rebalancing is paused.
@@ -140,18 +140,18 @@ pub struct History {
     /// The active layouts in topological order, ancestors first.
     layouts: Vec<Arc<Layout>>,
     /// For each layout, the set of layouts that strictly precede it.
-    below: Vec<Bits>,
+    predecessors: Vec<BitSet>,
     /// The index of the newest layout.
     head: usize,
-    settled: BTreeMap<LayoutId, Settled>,
-    marks: Marks,
+    settled: BTreeMap<LayoutId, SettledLayout>,
+    marks: TransitionMarks,
     /// The newest layout that each node has acknowledged. A node that is not a member of that
     /// layout acknowledges it only after handing off all its data.
-    left: BTreeMap<Uid, LayoutId>,
-    control: Control,
+    acknowledged: BTreeMap<Uid, LayoutId>,
+    control: RebalanceControl,
     /// A lazily computed list of the partitions that have more than one config. A change usually
     /// affects few partitions, and the progress of a transition does not change the list.
-    open: Arc<OnceLock<Vec<Part>>>,
+    in_transition: Arc<OnceLock<Vec<KeyspacePartition>>>,
 }
 
 impl PartialEq for History {
@@ -159,7 +159,7 @@ impl PartialEq for History {
         self.ids().eq(other.ids())
             && self.settled == other.settled
             && self.marks == other.marks
-            && self.left == other.left
+            && self.acknowledged == other.acknowledged
             && self.control == other.control
     }
 }
@@ -167,16 +167,16 @@ impl PartialEq for History {
 impl History {
     /// Creates the history of a cluster that has had only one layout.
     pub fn new(first: Layout) -> Self {
-        let settled = BTreeMap::from([(first.id(), Settled::default())]);
+        let settled = BTreeMap::from([(first.id(), SettledLayout::default())]);
         Self {
             layouts: vec![Arc::new(first)],
-            below: vec![0],
+            predecessors: vec![0],
             head: 0,
             settled,
-            marks: Marks::default(),
-            left: BTreeMap::new(),
-            control: Control::default(),
-            open: Arc::default(),
+            marks: TransitionMarks::default(),
+            acknowledged: BTreeMap::new(),
+            control: RebalanceControl::default(),
+            in_transition: Arc::default(),
         }
     }
 
@@ -187,10 +187,10 @@ impl History {
     /// Fails if there are no layouts or too many, or if the layouts cannot be merged.
     pub fn from_parts(
         layouts: Vec<Arc<Layout>>,
-        settled: BTreeMap<LayoutId, Settled>,
-        marks: Marks,
+        settled: BTreeMap<LayoutId, SettledLayout>,
+        marks: TransitionMarks,
         left: BTreeMap<Uid, LayoutId>,
-        control: Control,
+        control: RebalanceControl,
     ) -> Result<Self, HistoryError> {
         let layouts = layouts.into_iter().map(|layout| (layout.id(), layout)).collect();
         Self::build(layouts, settled, marks, left, control)
@@ -198,10 +198,10 @@ impl History {
 
     fn build(
         mut layouts: BTreeMap<LayoutId, Arc<Layout>>,
-        settled: BTreeMap<LayoutId, Settled>,
-        marks: Marks,
+        settled: BTreeMap<LayoutId, SettledLayout>,
+        marks: TransitionMarks,
         left: BTreeMap<Uid, LayoutId>,
-        control: Control,
+        control: RebalanceControl,
     ) -> Result<Self, HistoryError> {
         let mut history = loop {
             let mut all: Vec<Arc<Layout>> = layouts.values().cloned().collect();
@@ -210,18 +210,27 @@ impl History {
             if found > allowed {
                 return Err(HistoryError::TooMany { found, allowed });
             }
-            let (all, below) = ordered(all, &settled);
-            let heads = maximal(&below);
+            let (all, below) = sort_topologically(all, &settled);
+            let heads = find_heads(&below);
             match heads[..] {
                 [] => return Err(HistoryError::Empty),
                 [head] => {
-                    let (marks, left) = (Marks::default(), left.clone());
+                    let (marks, left) = (TransitionMarks::default(), left.clone());
                     let settled = settled.clone();
                     let open = Arc::default();
-                    break Self { layouts: all, below, head, settled, marks, left, control, open };
+                    break Self {
+                        layouts: all,
+                        predecessors: below,
+                        head,
+                        settled,
+                        marks,
+                        acknowledged: left,
+                        control,
+                        in_transition: open,
+                    };
                 }
                 _ => {
-                    let parents = changes_below(&all, &below, &heads);
+                    let parents = underlying_changes(&all, &below, &heads);
                     let merged = Layout::merge(&parents)?;
                     layouts.insert(merged.id(), Arc::new(merged));
                 }
@@ -229,9 +238,9 @@ impl History {
         };
         let known: BTreeSet<LayoutId> = history.layouts.iter().map(|it| it.id()).collect();
         history.settled.retain(|id, _| known.contains(id));
-        history.marks = history.normalized(&marks);
+        history.marks = history.normalize_marks(&marks);
         history.prune();
-        history.tidy();
+        history.drop_stale_progress();
         Ok(history)
     }
 
@@ -251,28 +260,28 @@ impl History {
     }
 
     /// Returns the settled layouts, by ID.
-    pub fn settled(&self) -> &BTreeMap<LayoutId, Settled> {
+    pub fn settled(&self) -> &BTreeMap<LayoutId, SettledLayout> {
         &self.settled
     }
 
     /// Returns the sync and close progress of all nodes.
-    pub fn marks(&self) -> &Marks {
+    pub fn marks(&self) -> &TransitionMarks {
         &self.marks
     }
 
     /// Returns the newest layout that each node has acknowledged. For a node that is not a member
     /// of that layout, the entry means that it has handed off all its data.
-    pub fn left(&self) -> &BTreeMap<Uid, LayoutId> {
-        &self.left
+    pub fn acknowledged(&self) -> &BTreeMap<Uid, LayoutId> {
+        &self.acknowledged
     }
 
     /// Returns the rebalancing settings.
-    pub fn control(&self) -> Control {
+    pub fn control(&self) -> RebalanceControl {
         self.control
     }
 
     /// Returns whether the layout is active or is a known superseded layout.
-    pub fn knows(&self, id: LayoutId) -> bool {
+    pub fn knows_layout(&self, id: LayoutId) -> bool {
         self.position(id).is_some() || self.is_past(id)
     }
 
@@ -285,7 +294,7 @@ impl History {
     }
 
     /// Returns the largest number of partition bits among the active layouts.
-    pub fn bits(&self) -> u32 {
+    pub fn partition_bits(&self) -> u32 {
         let bits = self.layouts.iter().map(|layout| layout.partition_bits()).max();
         bits.expect("history should contain at least one layout")
     }
@@ -311,10 +320,10 @@ impl History {
     /// its removal. This requires more than half of the other members of the newest layout that
     /// `me` knows. A single node may not know yet that the removal was reverted. Nodes that are
     /// also leaving do not count, because they may be gone before they are asked.
-    pub fn is_removed_by(&self, me: Uid, told_by: &BTreeSet<Uid>) -> bool {
+    pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
         let stay = self.head().members().iter().map(|member| member.uid).filter(|uid| *uid != me);
-        let told = stay.clone().filter(|uid| told_by.contains(uid)).count();
-        told * 2 > stay.count()
+        let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
+        confirmations * 2 > stay.count()
     }
 
     /// Returns the keyspaces of all active layouts.
@@ -331,7 +340,11 @@ impl History {
     /// Fails if too many layouts would be active, unless the child removes a node.
     pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
         let (found, head) = (self.layouts.len() + 1, self.head());
-        let allowed = if child.differs_by_addresses(head) { ADDRESSES_MAX } else { OPEN_MAX };
+        let allowed = if child.differs_only_by_addresses(head) {
+            ACTIVE_LAYOUTS_FOR_ADDRESS_MAX
+        } else {
+            ACTIVE_LAYOUTS_MAX
+        };
         let removes = child.removed().len() > self.head().removed().len()
             || child.removed().values().any(|removed| removed.stamp == child.depth());
         if found > allowed && !removes {
@@ -339,7 +352,8 @@ impl History {
         }
         let mut layouts = self.by_id();
         layouts.insert(child.id(), Arc::new(child));
-        let (settled, marks, left) = (self.settled.clone(), self.marks.clone(), self.left.clone());
+        let (settled, marks, left) =
+            (self.settled.clone(), self.marks.clone(), self.acknowledged.clone());
         Self::build(layouts, settled, marks, left, self.control)
     }
 
@@ -349,7 +363,7 @@ impl History {
     /// # Errors
     ///
     /// Fails if the layouts belong to different clusters or are too many in total.
-    pub fn join(&self, other: &Self) -> Result<Self, HistoryError> {
+    pub fn merge(&self, other: &Self) -> Result<Self, HistoryError> {
         if self == other {
             return Ok(self.clone());
         }
@@ -357,8 +371,8 @@ impl History {
         if self.ids().eq(other.ids()) && self.settled == other.settled {
             // Fast path: the layouts are the same, and only the progress differs.
             let mut next = Self { control, ..self.clone() };
-            next.marks.join(&other.marks);
-            next.join_left(&other.left);
+            next.marks.merge(&other.marks);
+            next.merge_acknowledgements(&other.acknowledged);
             return Ok(next);
         }
         let mut layouts = self.by_id();
@@ -367,32 +381,32 @@ impl History {
         for (id, theirs) in &other.settled {
             settled
                 .entry(*id)
-                .and_modify(|ours| ours.join(theirs))
+                .and_modify(|ours| ours.merge(theirs))
                 .or_insert_with(|| theirs.clone());
         }
         // Layouts that one side has dropped are pruned again, unless the other side has a
         // concurrent branch.
         let mut marks = self.marks.clone();
-        marks.join(&other.marks);
-        let mut next = Self::build(layouts, settled, marks, self.left.clone(), control)?;
-        if next.below == self.below && next.ids().eq(self.ids()) {
-            next.open = Arc::clone(&self.open);
+        marks.merge(&other.marks);
+        let mut next = Self::build(layouts, settled, marks, self.acknowledged.clone(), control)?;
+        if next.predecessors == self.predecessors && next.ids().eq(self.ids()) {
+            next.in_transition = Arc::clone(&self.in_transition);
         }
-        next.join_left(&other.left);
+        next.merge_acknowledgements(&other.acknowledged);
         Ok(next)
     }
 
     /// Merges layout acknowledgements, keeping the later one for each node. The later one is for
     /// the layout that is higher in the lattice, which need not be the deeper one or the one with
     /// the greater ID.
-    fn join_left(&mut self, other: &BTreeMap<Uid, LayoutId>) {
+    fn merge_acknowledgements(&mut self, other: &BTreeMap<Uid, LayoutId>) {
         for (uid, theirs) in other {
-            let ours = self.left.get(uid).and_then(|ours| self.position(*ours));
+            let ours = self.acknowledged.get(uid).and_then(|ours| self.position(*ours));
             if ours < self.position(*theirs) {
-                self.left.insert(*uid, *theirs);
+                self.acknowledged.insert(*uid, *theirs);
             }
         }
-        self.tidy();
+        self.drop_stale_progress();
     }
 
     /// Returns the history with updated rebalancing settings.
@@ -415,24 +429,29 @@ impl History {
     /// Settles the newest layout if all transitions to it are complete. Returns whether it was
     /// settled by this call.
     pub fn settle(&mut self, now_ms: u64) -> bool {
-        let waits = self.is_settled() || self.waits_for_any(self.open_parts().iter().copied());
+        let waits = self.is_settled()
+            || self.has_pending_transition(self.partitions_in_transition().iter().copied());
         !waits && self.settle_now(now_ms)
     }
 
     /// Works like [`Self::settle`], but considers only the given partitions. Simulations that model
     /// part of the ring use this.
-    pub fn settle_of(&mut self, now_ms: u64, parts: impl IntoIterator<Item = Part>) -> bool {
-        let waits = self.is_settled() || self.waits_for_any(parts);
+    pub fn settle_among(
+        &mut self,
+        now_ms: u64,
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+    ) -> bool {
+        let waits = self.is_settled() || self.has_pending_transition(parts);
         !waits && self.settle_now(now_ms)
     }
 
     fn settle_now(&mut self, now_ms: u64) -> bool {
         let id = self.head().id();
-        self.settled.insert(id, Settled { at_ms: now_ms, past: Vec::new() });
+        self.settled.insert(id, SettledLayout { at_ms: now_ms, past: Vec::new() });
         // The settings applied to the transition that just ended. Reset them so that the next
         // change does not start paused.
-        let stamp = self.control.stamp.saturating_add(SETTLED_STAMPS);
-        self.control = Control { stamp, ..Control::default() };
+        let stamp = self.control.stamp.saturating_add(SETTLE_STAMP_INCREMENT);
+        self.control = RebalanceControl { stamp, ..RebalanceControl::default() };
         self.prune();
         true
     }
@@ -444,18 +463,19 @@ impl History {
             let others = (0..self.layouts.len()).filter(|&other| other != at);
             self.settled.contains_key(&self.layouts[at].id())
                 && others.into_iter().all(|other| {
-                    self.below[at] >> other & 1 == 1 || self.below[other] >> at & 1 == 1
+                    self.predecessors[at] >> other & 1 == 1
+                        || self.predecessors[other] >> at & 1 == 1
                 })
         });
         let Some(base) = base.filter(|_| self.layouts.len() > 1) else { return };
-        let gone = self.below[base];
+        let gone = self.predecessors[base];
         if gone == 0 {
             return;
         }
         // Rebase the marks first, while the dropped layouts can still identify the origin of each
         // config.
         let root = self.layouts[base].id();
-        let marks = self.marks_renamed(base, gone);
+        let marks = self.rebase_marks(base, gone);
         let mut settled = self.settled.get(&root).cloned().unwrap_or_default();
         for at in (0..self.layouts.len()).filter(|at| gone >> at & 1 == 1) {
             let layout = &self.layouts[at];
@@ -464,48 +484,48 @@ impl History {
             let ended_at_ms = if ended_at_ms == 0 { settled.at_ms } else { ended_at_ms };
             settled.past.extend(below.unwrap_or_default().past);
             let (id, depth, note) = (layout.id(), layout.depth(), layout.note().to_vec());
-            settled.past.push(Past { id, depth, note, ended_at_ms });
+            settled.past.push(PastLayout { id, depth, note, ended_at_ms });
         }
-        settled.tidy();
+        settled.compact();
         self.settled.insert(root, settled);
-        self.open = Arc::default();
+        self.in_transition = Arc::default();
         let head = self.head().id();
         let kept = |at: &usize| gone >> at & 1 == 0;
         let left = (0..self.layouts.len()).filter(kept).map(|at| Arc::clone(&self.layouts[at]));
-        (self.layouts, self.below) = ordered(left.collect(), &self.settled);
+        (self.layouts, self.predecessors) = sort_topologically(left.collect(), &self.settled);
         self.head = self.position(head).expect("the newest layout should never be pruned");
-        self.marks = self.normalized(&marks);
-        self.tidy();
+        self.marks = self.normalize_marks(&marks);
+        self.drop_stale_progress();
     }
 
     /// Drops acknowledgements of inactive layouts, and all progress records once no transition is
     /// in progress.
-    fn tidy(&mut self) {
+    fn drop_stale_progress(&mut self) {
         let known: BTreeSet<LayoutId> = self.layouts.iter().map(|it| it.id()).collect();
-        self.left.retain(|_, id| known.contains(id));
+        self.acknowledged.retain(|_, id| known.contains(id));
         if self.is_settled() {
-            self.left.clear();
-            self.marks = Marks::default();
+            self.acknowledged.clear();
+            self.marks = TransitionMarks::default();
         }
     }
 }
 
-impl Settled {
-    fn join(&mut self, other: &Self) {
+impl SettledLayout {
+    fn merge(&mut self, other: &Self) {
         self.at_ms = match (self.at_ms, other.at_ms) {
             (0, at) | (at, 0) => at,
             (ours, theirs) => ours.min(theirs),
         };
         self.past.extend(other.past.iter().cloned());
-        self.tidy();
+        self.compact();
     }
 
-    fn tidy(&mut self) {
+    fn compact(&mut self) {
         // Among duplicate entries, prefer one that still has its note, and then the earlier end
         // time.
         self.past.sort_by_key(|it| (it.depth, it.id, it.note.is_empty(), it.ended_at_ms));
         self.past.dedup_by_key(|it| it.id);
-        let over = self.past.len().saturating_sub(PAST_MAX);
+        let over = self.past.len().saturating_sub(PAST_LAYOUTS_MAX);
         self.past.drain(..over);
         let bare = self.past.len().saturating_sub(NOTES_MAX);
         self.past[..bare].iter_mut().for_each(|past| past.note.clear());
@@ -513,17 +533,17 @@ impl Settled {
 }
 
 /// Sorts the layouts topologically, ancestors first, and returns each layout's set of predecessors.
-fn ordered(
+fn sort_topologically(
     mut all: Vec<Arc<Layout>>,
-    settled: &BTreeMap<LayoutId, Settled>,
-) -> (Vec<Arc<Layout>>, Vec<Bits>) {
+    settled: &BTreeMap<LayoutId, SettledLayout>,
+) -> (Vec<Arc<Layout>>, Vec<BitSet>) {
     all.sort_by_key(|layout| (layout.depth(), layout.id()));
-    let below_each = below(&all, settled);
+    let below_each = predecessors(&all, settled);
     let mut order: Vec<usize> = (0..all.len()).collect();
     // Depth is not enough, because a merge of more changes may be no deeper than a merge of fewer.
     // A later layout always has more predecessors.
     order.sort_by_key(|at| (below_each[*at].count_ones(), *at));
-    let place = |bits: Bits| {
+    let place = |bits: BitSet| {
         let moved = order.iter().enumerate().filter(|(_, at)| bits >> **at & 1 == 1);
         moved.fold(0, |all, (to, _)| all | 1 << to)
     };
@@ -534,38 +554,39 @@ fn ordered(
 /// Returns, for each layout, the set of layouts that strictly precede it. A layout precedes another
 /// if all its changes are among the other's. Of two layouts with the same changes, the one that
 /// sorts first precedes the other.
-fn below(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, Settled>) -> Vec<Bits> {
+fn predecessors(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, SettledLayout>) -> Vec<BitSet> {
     // The IDs of each layout and all its ancestors.
-    let mut lines: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
+    let mut ancestries: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
     for (at, layout) in all.iter().enumerate() {
-        let mut line = BTreeSet::from([layout.id()]);
-        line.extend(layout.parents());
+        let mut ancestry = BTreeSet::from([layout.id()]);
+        ancestry.extend(layout.parents());
         if let Some(settled) = settled.get(&layout.id()) {
-            line.extend(settled.past.iter().map(|past| past.id));
+            ancestry.extend(settled.past.iter().map(|past| past.id));
         }
         for before in 0..at {
-            if line.contains(&all[before].id()) {
-                line.extend(lines[before].clone());
+            if ancestry.contains(&all[before].id()) {
+                ancestry.extend(ancestries[before].clone());
             }
         }
-        lines.push(line);
+        ancestries.push(ancestry);
     }
     // Iterate to a fixed point, because ancestors may be discovered in any order and a merge of
     // merges is equivalent to a merge of all their changes.
-    let is_within = |one: &Layout, line: &BTreeSet<LayoutId>| {
-        line.contains(&one.id())
-            || (one.parents().len() > 1 && one.parents().iter().all(|parent| line.contains(parent)))
+    let is_within = |one: &Layout, ancestry: &BTreeSet<LayoutId>| {
+        ancestry.contains(&one.id())
+            || (one.parents().len() > 1
+                && one.parents().iter().all(|parent| ancestry.contains(parent)))
     };
     loop {
         let mut grew = false;
         for at in 0..all.len() {
             for other in 0..all.len() {
-                if at != other && is_within(&all[other], &lines[at]) {
-                    let mut more = lines[other].clone();
+                if at != other && is_within(&all[other], &ancestries[at]) {
+                    let mut more = ancestries[other].clone();
                     more.insert(all[other].id());
-                    let size = lines[at].len();
-                    lines[at].extend(more);
-                    grew |= lines[at].len() > size;
+                    let size = ancestries[at].len();
+                    ancestries[at].extend(more);
+                    grew |= ancestries[at].len() > size;
                 }
             }
         }
@@ -573,7 +594,7 @@ fn below(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, Settled>) -> Vec<Bits
             break;
         }
     }
-    let within = |one: usize, other: usize| is_within(&all[one], &lines[other]);
+    let within = |one: usize, other: usize| is_within(&all[one], &ancestries[other]);
     let is_below = |one: usize, other: usize| {
         one != other && within(one, other) && (!within(other, one) || one < other)
     };
@@ -582,14 +603,18 @@ fn below(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, Settled>) -> Vec<Bits
         .collect()
 }
 
-fn maximal(below: &[Bits]) -> Vec<usize> {
+fn find_heads(below: &[BitSet]) -> Vec<usize> {
     let covered = below.iter().fold(0, |all, below| all | below);
     (0..below.len()).filter(|at| covered >> at & 1 == 0).collect()
 }
 
 /// Returns the newest changes that these heads represent. Merges are expanded into their parents,
 /// so that the same changes always produce the same merge.
-fn changes_below<'a>(all: &'a [Arc<Layout>], below: &[Bits], heads: &[usize]) -> Vec<&'a Layout> {
+fn underlying_changes<'a>(
+    all: &'a [Arc<Layout>],
+    below: &[BitSet],
+    heads: &[usize],
+) -> Vec<&'a Layout> {
     let position = |id: &LayoutId| all.iter().position(|layout| layout.id() == *id);
     let mut changes: BTreeSet<usize> = heads.iter().copied().collect();
     loop {

@@ -15,25 +15,25 @@ pub const DEAD_AFTER_MS: u64 = 10_000;
 
 /// The state of a replica, as seen by a node that needs to synchronize with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum PartnerState {
     /// The replica is reachable.
-    There,
+    Available,
     /// The replica is reachable but has lost data. It is synchronized with, but does not count
     /// toward the required number.
-    Lossy,
+    LostData,
     /// The replica is temporarily unreachable, because its connection broke or it is starting.
-    Away,
+    Unreachable,
     /// The replica has been down for at least [`DEAD_AFTER_MS`].
     Dead,
 }
 
-impl Standing {
+impl PartnerState {
     /// Returns the state of a replica without a connection. `down_ms` is how long it has been down,
     /// or `None` if it is not known to be down.
-    pub fn unlinked(down_ms: Option<u64>) -> Self {
+    pub fn disconnected(down_ms: Option<u64>) -> Self {
         match down_ms {
             Some(ms) if ms >= DEAD_AFTER_MS => Self::Dead,
-            _ => Self::Away,
+            _ => Self::Unreachable,
         }
     }
 }
@@ -45,53 +45,60 @@ impl Standing {
 /// # Errors
 ///
 /// Fails if synchronization must wait. The error contains the node to wait for, if there is one.
-pub fn partners(candidates: &[(Uid, Standing)], needed: usize) -> Result<Vec<Uid>, Option<Uid>> {
-    let all = |standing| candidates.iter().filter(move |it| it.1 == standing).map(|it| it.0);
-    if let Some(away) = all(Standing::Away).next() {
+pub fn select_partners(
+    candidates: &[(Uid, PartnerState)],
+    needed: usize,
+) -> Result<Vec<Uid>, Option<Uid>> {
+    let all = |state| candidates.iter().filter(move |it| it.1 == state).map(|it| it.0);
+    if let Some(away) = all(PartnerState::Unreachable).next() {
         return Err(Some(away));
     }
-    if all(Standing::There).count() < needed {
-        return Err(all(Standing::Dead).chain(all(Standing::Lossy)).next());
+    if all(PartnerState::Available).count() < needed {
+        return Err(all(PartnerState::Dead).chain(all(PartnerState::LostData)).next());
     }
-    Ok(all(Standing::There).chain(all(Standing::Lossy)).collect())
+    Ok(all(PartnerState::Available).chain(all(PartnerState::LostData)).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Away, Dead, Lossy, There};
+    use super::PartnerState::{Available, Dead, LostData, Unreachable};
     use super::*;
 
-    fn of(standings: &[Standing], needed: usize) -> Result<Vec<u128>, Option<u128>> {
-        let candidates = (1..).map(Uid).zip(standings.iter().copied());
-        let chosen = partners(&candidates.collect::<Vec<_>>(), needed);
+    fn select(states: &[PartnerState], needed: usize) -> Result<Vec<u128>, Option<u128>> {
+        let candidates = (1..).map(Uid).zip(states.iter().copied());
+        let chosen = select_partners(&candidates.collect::<Vec<_>>(), needed);
         chosen.map(|all| all.iter().map(|it| it.0).collect()).map_err(|uid| uid.map(|uid| uid.0))
     }
 
     #[test]
-    fn all_that_are_alive_are_compared_with_though_fewer_would_be_enough() {
-        assert_eq!(of(&[There, There, There], 1), Ok(vec![1, 2, 3]));
-        assert_eq!(of(&[There, There], 0), Ok(vec![1, 2]), "the node's own copy is sufficient");
-        assert_eq!(of(&[], 0), Ok(vec![]), "no other node has a copy");
+    fn all_live_replicas_are_selected_even_if_fewer_suffice() {
+        assert_eq!(select(&[Available, Available, Available], 1), Ok(vec![1, 2, 3]));
+        assert_eq!(
+            select(&[Available, Available], 0),
+            Ok(vec![1, 2]),
+            "the node's own copy is sufficient"
+        );
+        assert_eq!(select(&[], 0), Ok(vec![]), "no other node has a copy");
     }
 
     #[test]
-    fn a_broken_link_is_waited_for_and_a_dead_node_only_if_it_is_needed() {
-        assert_eq!(of(&[There, Away, There], 1), Err(Some(2)));
-        assert_eq!(of(&[There, Dead, There], 2), Ok(vec![1, 3]));
-        assert_eq!(of(&[There, Dead, There], 3), Err(Some(2)));
-        assert_eq!(of(&[There], 2), Err(None), "there are no other candidates to wait for");
+    fn unreachable_node_blocks_and_dead_node_blocks_only_if_needed() {
+        assert_eq!(select(&[Available, Unreachable, Available], 1), Err(Some(2)));
+        assert_eq!(select(&[Available, Dead, Available], 2), Ok(vec![1, 3]));
+        assert_eq!(select(&[Available, Dead, Available], 3), Err(Some(2)));
+        assert_eq!(select(&[Available], 2), Err(None), "there are no other candidates to wait for");
     }
 
     #[test]
-    fn who_lost_data_gives_what_it_has_and_stands_for_nothing() {
-        assert_eq!(of(&[There, Lossy, There], 2), Ok(vec![1, 3, 2]));
-        assert_eq!(of(&[There, Lossy, There], 3), Err(Some(2)));
+    fn replica_that_lost_data_is_selected_but_not_counted() {
+        assert_eq!(select(&[Available, LostData, Available], 2), Ok(vec![1, 3, 2]));
+        assert_eq!(select(&[Available, LostData, Available], 3), Err(Some(2)));
     }
 
     #[test]
-    fn a_node_is_dead_once_it_has_been_down_for_longer_than_a_restart_takes() {
-        assert_eq!(Standing::unlinked(None), Away);
-        assert_eq!(Standing::unlinked(Some(DEAD_AFTER_MS - 1)), Away);
-        assert_eq!(Standing::unlinked(Some(DEAD_AFTER_MS)), Dead);
+    fn node_is_dead_after_the_downtime_threshold() {
+        assert_eq!(PartnerState::disconnected(None), Unreachable);
+        assert_eq!(PartnerState::disconnected(Some(DEAD_AFTER_MS - 1)), Unreachable);
+        assert_eq!(PartnerState::disconnected(Some(DEAD_AFTER_MS)), Dead);
     }
 }

@@ -31,8 +31,8 @@ pub use share::Share;
 use crate::placement::member::Member;
 use crate::placement::table::{EMPTY, Table};
 use hashing::{mix, scramble};
-use share::{Zones, shares};
-use target::{Facts, Fill};
+use share::{Zones, compute_shares};
+use target::{TargetInputs, Utilization};
 
 /// The base-2 logarithm of the maximum number of partitions.
 pub const BITS_MAX: u32 = 20;
@@ -48,7 +48,7 @@ const DRAWS_MAX: usize = 16;
 
 /// The maximum number of pool entries scanned for one hole. Augmenting paths fill any remaining
 /// holes.
-const DEAL_LOOK_MAX: usize = 4096;
+const POOL_SCAN_MAX: usize = 4096;
 
 /// The reason a partition table cannot be planned.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -114,7 +114,7 @@ pub fn fair_shares(
     spread: u8,
 ) -> Result<Vec<Share>, PlanError> {
     check(None, members, n, bits, spread)?;
-    Ok(shares(&Zones::of(members, n, spread), members, n, bits))
+    Ok(compute_shares(&Zones::new(members, n, spread), members, n, bits))
 }
 
 /// Returns the imbalance caused by the zone constraint: the highest ratio of a node's share to the
@@ -125,7 +125,12 @@ pub fn fair_shares(
 /// # Errors
 ///
 /// Fails for the same reasons as [`plan`].
-pub fn fullest_ppm(members: &[Member], n: u8, bits: u32, spread: u8) -> Result<u64, PlanError> {
+pub fn max_imbalance_ppm(
+    members: &[Member],
+    n: u8,
+    bits: u32,
+    spread: u8,
+) -> Result<u64, PlanError> {
     let shares = fair_shares(members, n, bits, spread)?;
     let weights = members.iter().map(|member| u64::from(member.weight)).sum();
     let over = members.iter().zip(shares);
@@ -137,13 +142,13 @@ pub fn fullest_ppm(members: &[Member], n: u8, bits: u32, spread: u8) -> Result<u
 /// Returns the number of partition bits for a cluster of `members` nodes that currently has
 /// 2^`bits` partitions. The partition count is doubled until each node stores 64 replicas on
 /// average, up to [`BITS_MAX`], and is never reduced. `n` is the largest replication factor in use.
-pub fn bits_wanted(members: usize, n: u8, bits: u32) -> u32 {
+pub fn required_partition_bits(members: usize, n: u8, bits: u32) -> u32 {
     let enough = REPLICAS_PER_NODE_MIN * members as u64;
-    let mut wanted = bits;
-    while wanted < BITS_MAX && u64::from(n) << wanted < enough {
-        wanted += 1;
+    let mut required = bits;
+    while required < BITS_MAX && u64::from(n) << required < enough {
+        required += 1;
     }
-    wanted
+    required
 }
 
 fn check(
@@ -188,7 +193,7 @@ struct Plan<'a> {
     target: Vec<usize>,
     load: Vec<usize>,
     /// Q rows of n entries, each either a slot or [`EMPTY`].
-    places: Vec<u16>,
+    entries: Vec<u16>,
     /// Whether a member's replica was dropped and can therefore be restored without a move.
     dropped: bool,
 }
@@ -203,18 +208,19 @@ impl<'a> Plan<'a> {
         bits: u32,
         spread: u8,
     ) -> Self {
-        let zones = Zones::of(members, n, spread);
-        let fair = shares(&zones, members, n, bits);
+        let zones = Zones::new(members, n, spread);
+        let fair = compute_shares(&zones, members, n, bits);
         let (n, q) = (usize::from(n), 1 << bits);
         let zero = vec![0; members.len()];
-        let (target, load, places) = (zero.clone(), zero, vec![EMPTY; q * n]);
+        let (target, load, entries) = (zero.clone(), zero, vec![EMPTY; q * n]);
         let dropped = false;
-        let mut plan = Self { members, previous, zones, n, q, fair, target, load, places, dropped };
+        let mut plan =
+            Self { members, previous, zones, n, q, fair, target, load, entries, dropped };
         if let Some(previous) = previous {
-            plan.keep(previous);
+            plan.keep_previous(previous);
             plan.evict();
         }
-        plan.target = target::targets(&Facts {
+        plan.target = target::compute_targets(&TargetInputs {
             uids: members.iter().map(|member| member.uid).collect(),
             zones: &plan.zones,
             fair: &plan.fair,
@@ -239,20 +245,20 @@ impl<'a> Plan<'a> {
     }
 
     /// Copies the rows of `previous`, skipping slots that are not members.
-    fn keep(&mut self, previous: &Table) {
+    fn keep_previous(&mut self, previous: &Table) {
         for partition in 0..self.q {
-            let mut place = 0;
+            let mut position = 0;
             for &slot in previous.row(partition as u32) {
                 let slot = usize::from(slot);
                 if slot >= self.members.len() || self.holds(partition, slot) {
                     continue;
                 }
-                if place == self.n {
+                if position == self.n {
                     self.dropped = true; // N has been reduced.
                     break;
                 }
-                self.set(partition, place, Some(slot));
-                place += 1;
+                self.set(partition, position, Some(slot));
+                position += 1;
             }
         }
     }
@@ -262,22 +268,22 @@ impl<'a> Plan<'a> {
     fn evict(&mut self) {
         for partition in 0..self.q {
             while let Some(zone) = self.crowded_zone(partition) {
-                let in_zone = self.slots(partition).filter(|&s| self.zones.of_node(s) == zone);
-                let fullest = in_zone.map(|slot| self.fill(slot)).max();
+                let in_zone = self.slots(partition).filter(|&s| self.zones.zone_of(s) == zone);
+                let fullest = in_zone.map(|slot| self.utilization(slot)).max();
                 let slot = fullest.expect("a crowded zone should have a replica").slot;
-                self.set(partition, self.place_of(partition, slot), None);
+                self.set(partition, self.position_in_row(partition, slot), None);
                 self.dropped = true;
             }
         }
     }
 
-    fn fill(&self, slot: usize) -> Fill {
+    fn utilization(&self, slot: usize) -> Utilization {
         let held = self.load[slot] as u64;
-        Fill { held, fair: self.fair[slot], hash: mix(self.members[slot].uid, held), slot }
+        Utilization { held, fair: self.fair[slot], hash: mix(self.members[slot].uid, held), slot }
     }
 
     fn crowded_zone(&self, partition: usize) -> Option<usize> {
-        let mut zones = self.slots(partition).map(|slot| self.zones.of_node(slot));
+        let mut zones = self.slots(partition).map(|slot| self.zones.zone_of(slot));
         zones.find(|&zone| self.copies_in(partition, zone) > self.zones.cap)
     }
 
@@ -285,45 +291,45 @@ impl<'a> Plan<'a> {
     /// deficit. Heavily weighted nodes therefore share partitions with all other nodes, rather than
     /// with each other in the first rows.
     fn fill_holes(&mut self) {
-        let mut deal = self.shuffled_lacks();
+        let mut pool = self.shuffled_deficit_pool();
         for partition in 0..self.q {
-            for place in 0..self.n {
-                if self.row(partition)[place] == EMPTY
-                    && let Some(slot) = self.draw(&mut deal, partition, place)
+            for position in 0..self.n {
+                if self.row(partition)[position] == EMPTY
+                    && let Some(slot) = self.draw(&mut pool, partition, position)
                 {
-                    self.set(partition, place, Some(slot));
+                    self.set(partition, position, Some(slot));
                 }
             }
         }
     }
 
     /// Returns a shuffled pool that contains each node once for every replica it lacks.
-    fn shuffled_lacks(&self) -> Vec<u16> {
-        let lacking = (0..self.members.len()).filter(|&slot| self.lacks(slot) > 0);
-        let mut deal: Vec<u16> =
-            lacking.flat_map(|slot| std::iter::repeat_n(slot as u16, self.lacks(slot))).collect();
-        for end in (1..deal.len()).rev() {
-            deal.swap(end, (scramble(end as u64) % (end as u64 + 1)) as usize);
+    fn shuffled_deficit_pool(&self) -> Vec<u16> {
+        let lacking = (0..self.members.len()).filter(|&slot| self.deficit(slot) > 0);
+        let mut pool: Vec<u16> =
+            lacking.flat_map(|slot| std::iter::repeat_n(slot as u16, self.deficit(slot))).collect();
+        for end in (1..pool.len()).rev() {
+            pool.swap(end, (scramble(end as u64) % (end as u64 + 1)) as usize);
         }
-        deal
+        pool
     }
 
     /// Removes and returns a node from `pool` that fits this table entry, or `None` if none is
     /// found.
-    fn draw(&self, deal: &mut Vec<u16>, partition: usize, place: usize) -> Option<usize> {
-        if deal.is_empty() {
+    fn draw(&self, pool: &mut Vec<u16>, partition: usize, position: usize) -> Option<usize> {
+        if pool.is_empty() {
             return None;
         }
-        let hole = (partition * self.n + place) as u64;
-        let chance = |attempt: usize| {
-            let chance = scramble(hole.wrapping_mul(DRAWS_MAX as u64).wrapping_add(attempt as u64));
-            (chance % deal.len() as u64) as usize
+        let hole = (partition * self.n + position) as u64;
+        let random = |attempt: usize| {
+            let random = scramble(hole.wrapping_mul(DRAWS_MAX as u64).wrapping_add(attempt as u64));
+            (random % pool.len() as u64) as usize
         };
-        let start = chance(0);
-        let look = deal.len().min(DEAL_LOOK_MAX);
-        let mut all = (0..DRAWS_MAX).map(chance).chain((0..look).map(|i| (start + i) % deal.len()));
-        let found = all.find(|&at| self.fits(partition, usize::from(deal[at]), None))?;
-        Some(usize::from(deal.swap_remove(found)))
+        let start = random(0);
+        let look = pool.len().min(POOL_SCAN_MAX);
+        let mut all = (0..DRAWS_MAX).map(random).chain((0..look).map(|i| (start + i) % pool.len()));
+        let found = all.find(|&at| self.fits(partition, usize::from(pool[at]), None))?;
+        Some(usize::from(pool.swap_remove(found)))
     }
 
     /// Moves replicas from nodes above their target to nodes below it. Donors in the same zone are
@@ -332,11 +338,11 @@ impl<'a> Plan<'a> {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
         let mut surplus: usize = (0..self.members.len()).map(over).sum();
         for slot in 0..self.members.len() {
-            let mut probe = self.probe(slot);
-            while surplus > 0 && self.lacks(slot) > 0 {
+            let mut probe = self.probe_order(slot);
+            while surplus > 0 && self.deficit(slot) > 0 {
                 let Some(partition) = probe.next() else { break };
                 if let Some(donor) = self.donor(partition, slot) {
-                    self.set(partition, self.place_of(partition, donor), Some(slot));
+                    self.set(partition, self.position_in_row(partition, donor), Some(slot));
                     surplus -= 1;
                 }
             }
@@ -347,10 +353,10 @@ impl<'a> Plan<'a> {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
         let able = self.slots(partition).filter(|&donor| over(donor) > 0);
         let able = able.filter(|&donor| self.fits(partition, taker, Some(donor)));
-        let zone = self.zones.of_node(taker);
+        let zone = self.zones.zone_of(taker);
         able.max_by_key(|&donor| {
             let hash = mix(self.members[donor].uid, partition as u64);
-            (self.zones.of_node(donor) == zone, over(donor), hash)
+            (self.zones.zone_of(donor) == zone, over(donor), hash)
         })
     }
 
@@ -358,16 +364,16 @@ impl<'a> Plan<'a> {
         for partition in 0..self.q {
             let row = self.row(partition);
             assert!(!row.contains(&EMPTY), "every partition must have N replicas");
-            let twice = (1..row.len()).any(|place| row[..place].contains(&row[place]));
+            let twice = (1..row.len()).any(|position| row[..position].contains(&row[position]));
             assert!(!twice, "a node must not store a partition twice");
             assert!(self.crowded_zone(partition).is_none(), "no zone may exceed its replica cap");
         }
         assert_eq!(self.load, self.target, "every node's load must equal its target");
-        Table::new(self.n as u8, self.places)
+        Table::new(self.n as u8, self.entries)
     }
 
     fn row(&self, partition: usize) -> &[u16] {
-        &self.places[partition * self.n..][..self.n]
+        &self.entries[partition * self.n..][..self.n]
     }
 
     /// Returns the slots in a row, skipping holes.
@@ -386,33 +392,33 @@ impl<'a> Plan<'a> {
         self.previous.is_some_and(|table| table.row(partition as u32).contains(&(slot as u16)))
     }
 
-    fn place_of(&self, partition: usize, slot: usize) -> usize {
-        let place = self.row(partition).iter().position(|&held| usize::from(held) == slot);
-        place.expect("the slot should be in the row")
+    fn position_in_row(&self, partition: usize, slot: usize) -> usize {
+        let position = self.row(partition).iter().position(|&held| usize::from(held) == slot);
+        position.expect("the slot should be in the row")
     }
 
     fn copies_in(&self, partition: usize, zone: usize) -> usize {
-        self.slots(partition).filter(|&slot| self.zones.of_node(slot) == zone).count()
+        self.slots(partition).filter(|&slot| self.zones.zone_of(slot) == zone).count()
     }
 
-    fn lacks(&self, slot: usize) -> usize {
+    fn deficit(&self, slot: usize) -> usize {
         self.target[slot].saturating_sub(self.load[slot])
     }
 
     /// Returns whether `slot` may be added to the row, replacing `leaving` if given.
     fn fits(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
-        let zone = self.zones.of_node(slot);
-        let makes_room = leaving.is_some_and(|leaving| self.zones.of_node(leaving) == zone);
+        let zone = self.zones.zone_of(slot);
+        let makes_room = leaving.is_some_and(|leaving| self.zones.zone_of(leaving) == zone);
         !self.holds(partition, slot)
             && (makes_room || self.copies_in(partition, zone) < self.zones.cap)
     }
 
-    fn set(&mut self, partition: usize, place: usize, slot: Option<usize>) {
-        let place = &mut self.places[partition * self.n + place];
-        if *place != EMPTY {
-            self.load[usize::from(*place)] -= 1;
+    fn set(&mut self, partition: usize, position: usize, slot: Option<usize>) {
+        let position = &mut self.entries[partition * self.n + position];
+        if *position != EMPTY {
+            self.load[usize::from(*position)] -= 1;
         }
-        *place = slot.map_or(EMPTY, |slot| slot as u16);
+        *position = slot.map_or(EMPTY, |slot| slot as u16);
         if let Some(slot) = slot {
             self.load[slot] += 1;
         }
@@ -420,7 +426,7 @@ impl<'a> Plan<'a> {
 
     /// Iterates over all partitions in an order specific to the node. With a common order, nodes
     /// would take adjacent partitions from the same donors.
-    fn probe(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
+    fn probe_order(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
         let uid = self.members[slot].uid;
         let (start, step, q) = (mix(uid, 0) as usize, mix(uid, 1) as usize | 1, self.q);
         // An odd step visits every residue of a power of two once.

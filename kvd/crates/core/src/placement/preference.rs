@@ -1,7 +1,7 @@
 //! The preference list of a key: its primary replicas, followed by its fallbacks.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::history::{Config, History};
+use crate::placement::history::{History, ReplicaConfig};
 use crate::placement::layout::Layout;
 use proto_base::token::Token;
 
@@ -22,9 +22,9 @@ pub const FALLBACKS_MAX: usize = 16;
 
 /// The nodes responsible for a key, in order of preference.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Preference {
+pub struct PreferenceList {
     /// The primary replicas. The first one coordinates writes while it is up.
-    pub homes: Vec<Uid>,
+    pub primaries: Vec<Uid>,
     /// The nodes that accept writes for primaries that are down; at most [`FALLBACKS_MAX`].
     pub fallbacks: Vec<Uid>,
 }
@@ -36,10 +36,10 @@ pub struct Preference {
 /// as when Dynamo walks the ring (SOSP '07, section 4.6). Adjacent partitions get different orders,
 /// so the hints for a failed node are spread over many nodes. Members that store no partitions come
 /// last, ordered by UID.
-pub fn preference(layout: &Layout, n: u8, token: Token) -> Preference {
-    let homes = home_slots(layout, n, token);
-    let fallbacks = fallbacks(layout, n, layout.partition_of(token), &homes);
-    Preference { homes: uids(layout, &homes), fallbacks: uids(layout, &fallbacks) }
+pub fn preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
+    let primaries = primary_slots(layout, n, token);
+    let fallbacks = fallback_slots(layout, n, layout.partition_of(token), &primaries);
+    PreferenceList { primaries: uids(layout, &primaries), fallbacks: uids(layout, &fallbacks) }
 }
 
 /// Returns only the primaries from [`preference_list`]. A request needs nothing else while they are
@@ -48,20 +48,20 @@ pub fn preference(layout: &Layout, n: u8, token: Token) -> Preference {
 /// The primaries are the row of the token's partition, rotated by token bits that do not select the
 /// partition. All replicas of a partition therefore coordinate an equal share of its keys, without
 /// a role that the table would have to store and the planner would have to balance.
-pub fn homes(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
-    uids(layout, &home_slots(layout, n, token))
+pub fn primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
+    uids(layout, &primary_slots(layout, n, token))
 }
 
 /// The replica sets that serve a key's requests, both during rebalancing and outside it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Parties {
+pub struct ReplicaSets {
     /// The origin layout of the config that reads use.
-    pub under: LayoutId,
+    pub read_layout: LayoutId,
     /// The replicas to read from, in preference order, excluding those that are lost or have closed
     /// the config.
     pub read: Vec<Uid>,
     /// The replicas in `read` that have not yet received the writes made under earlier configs.
-    pub lacking: Vec<Uid>,
+    pub unsynced: Vec<Uid>,
     /// The number of responses that a read waits for.
     pub r: u8,
     /// The number of acknowledgements that a write needs in the set that is read.
@@ -69,19 +69,19 @@ pub struct Parties {
     /// Every replica set that a write must reach, starting with the set that is read.
     pub write: Vec<WriteSet>,
     /// The origin layouts of the sets in `write`; empty if no transition is in progress.
-    pub sets: Vec<LayoutId>,
+    pub origins: Vec<LayoutId>,
     /// The replicas of all sets, starting with those of the set that is read.
-    pub homes: Vec<Uid>,
+    pub primaries: Vec<Uid>,
 }
 
-impl Parties {
+impl ReplicaSets {
     /// Returns the replicas that a strict read may query if it waits for `needed` responses. An
     /// unsynced replica may respond as long as every quorum also includes a synced one. If a
     /// request's own R is too small to guarantee that, only synced replicas are queried.
     pub fn readers(&self, needed: u8) -> Vec<Uid> {
-        let (needed, lacking) = (usize::from(needed), self.lacking.len());
-        let all_may = needed > lacking || needed + lacking > self.read.len();
-        let may = |uid: &Uid| all_may || !self.lacking.contains(uid);
+        let (needed, unsynced) = (usize::from(needed), self.unsynced.len());
+        let all_may = needed > unsynced || needed + unsynced > self.read.len();
+        let may = |uid: &Uid| all_may || !self.unsynced.contains(uid);
         self.read.iter().copied().filter(may).collect()
     }
 }
@@ -91,73 +91,88 @@ impl Parties {
 ///
 /// Reads use the newest readable config that has enough replicas still serving it, because older
 /// configs are about to be closed.
-pub fn parties(
+pub fn replica_sets(
     history: &History,
     keyspace: KeyspaceId,
     token: Token,
     w: Option<u8>,
-) -> Option<Parties> {
+) -> Option<ReplicaSets> {
     let configs = history.configs(keyspace, token);
-    let readable = || configs.iter().rev().filter(|config| config.flipped && !config.certified);
-    let has_enough = |config: &&Config| config.readable().count() >= config.r.into();
+    let readable =
+        || configs.iter().rev().filter(|config| config.is_readable && !config.is_retired);
+    let has_enough = |config: &&ReplicaConfig| config.readable_members().count() >= config.r.into();
     let read = readable().find(has_enough).or_else(|| readable().next()).or(configs.last())?;
     let mut order = read.members.clone();
-    let turn = (token.0 as u64 % order.len() as u64) as usize;
-    order.rotate_left(turn);
-    let open = configs.iter().filter(|config| !config.certified && config.origin != read.origin);
-    let mut homes = order.clone();
+    let rotation = (token.0 as u64 % order.len() as u64) as usize;
+    order.rotate_left(rotation);
+    let open = configs.iter().filter(|config| !config.is_retired && config.origin != read.origin);
+    let mut primaries = order.clone();
     let (mut write, mut sets) = (Vec::with_capacity(1), Vec::new());
     for config in std::iter::once(read).chain(open) {
         let members = config.members.iter().copied().filter(|uid| !config.lost.contains(uid));
         let members: Vec<Uid> = members.collect();
-        homes.extend(members.iter().filter(|uid| !homes.contains(uid)).collect::<Vec<_>>());
+        primaries.extend(members.iter().filter(|uid| !primaries.contains(uid)).collect::<Vec<_>>());
         write.push(WriteSet { members, needed: config.write_quorum(w.unwrap_or(config.w)) });
         if !history.is_settled() {
             sets.push(config.origin);
         }
     }
-    homes.retain(|uid| !read.lost.contains(uid));
+    primaries.retain(|uid| !read.lost.contains(uid));
     order.retain(|uid| !read.closed.contains(uid) && !read.lost.contains(uid));
-    let there = (read.members.len() - read.lost.len()) as u8;
-    let (r, w) = (read.r.min(there), write[0].needed);
-    let lacking = order.iter().copied().filter(|uid| !read.has_all(*uid)).collect();
-    Some(Parties { under: read.origin, read: order, lacking, r, w, write, sets, homes })
+    let live_count = (read.members.len() - read.lost.len()) as u8;
+    let (r, w) = (read.r.min(live_count), write[0].needed);
+    let unsynced = order.iter().copied().filter(|uid| !read.has_complete_copy(*uid)).collect();
+    Some(ReplicaSets {
+        read_layout: read.origin,
+        read: order,
+        unsynced,
+        r,
+        w,
+        write,
+        origins: sets,
+        primaries,
+    })
 }
 
 /// Returns up to [`FALLBACKS_MAX`] fallbacks for these primaries, in order. The list is empty if
 /// the layout does not have the keyspace. The table is chosen by the keyspace's N in `layout`,
 /// which may differ from its N when the request started.
-pub fn stand_ins(layout: &Layout, keyspace: KeyspaceId, token: Token, homes: &[Uid]) -> Vec<Uid> {
+pub fn fallbacks_for(
+    layout: &Layout,
+    keyspace: KeyspaceId,
+    token: Token,
+    primaries: &[Uid],
+) -> Vec<Uid> {
     let Some(n) = layout.keyspace_by_id(keyspace).map(|keyspace| keyspace.n) else {
         return Vec::new();
     };
-    let homes: Vec<u16> = homes.iter().filter_map(|uid| layout.slot(*uid)).collect();
-    uids(layout, &fallbacks(layout, n, layout.partition_of(token), &homes))
+    let primaries: Vec<u16> = primaries.iter().filter_map(|uid| layout.slot(*uid)).collect();
+    uids(layout, &fallback_slots(layout, n, layout.partition_of(token), &primaries))
 }
 
-fn home_slots(layout: &Layout, n: u8, token: Token) -> Vec<u16> {
-    let mut homes = layout.row(n, layout.partition_of(token)).to_vec();
-    homes.rotate_left((token.0 as u64 % u64::from(n)) as usize);
-    homes
+fn primary_slots(layout: &Layout, n: u8, token: Token) -> Vec<u16> {
+    let mut primaries = layout.row(n, layout.partition_of(token)).to_vec();
+    primaries.rotate_left((token.0 as u64 % u64::from(n)) as usize);
+    primaries
 }
 
 fn uids(layout: &Layout, slots: &[u16]) -> Vec<Uid> {
     slots.iter().map(|&slot| layout.members()[usize::from(slot)].uid).collect()
 }
 
-fn fallbacks(layout: &Layout, n: u8, partition: u32, homes: &[u16]) -> Vec<u16> {
-    let others = layout.members().len().saturating_sub(homes.len());
-    let wanted = others.min(FALLBACKS_MAX);
+fn fallback_slots(layout: &Layout, n: u8, partition: u32, primaries: &[u16]) -> Vec<u16> {
+    let others = layout.members().len().saturating_sub(primaries.len());
+    let limit = others.min(FALLBACKS_MAX);
     let q = layout.partitions();
     let walked = (1..q).flat_map(|step| layout.row(n, (partition + step) % q).iter().copied());
     let rest = 0..layout.members().len() as u16;
-    let mut found = Vec::with_capacity(wanted);
+    let mut found = Vec::with_capacity(limit);
     for slot in walked.chain(rest) {
         // Check this first, so that no rows are scanned if every member is a primary.
-        if found.len() == wanted {
+        if found.len() == limit {
             break;
         }
-        if !homes.contains(&slot) && !found.contains(&slot) {
+        if !primaries.contains(&slot) && !found.contains(&slot) {
             found.push(slot);
         }
     }
@@ -173,23 +188,23 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn three_nodes_are_all_homes_and_nobody_is_left_to_fall_back_to() {
+    fn three_node_cluster_has_three_primaries_and_no_fallbacks() {
         let layout = layout(&[1, 1, 1], 1);
-        let list = preference(&layout, 3, Token::of(b"user:42"));
+        let list = preference_list(&layout, 3, Token::of(b"user:42"));
         let all: Vec<Uid> = layout.members().iter().map(|member| member.uid).collect();
-        let homes: BTreeSet<Uid> = list.homes.iter().copied().collect();
-        assert!(homes.iter().eq(&all));
+        let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
+        assert!(primaries.iter().eq(&all));
         assert_eq!(list.fallbacks, []);
     }
 
     #[test]
-    fn the_first_place_follows_the_load_of_replicas() {
+    fn coordinator_load_is_proportional_to_replica_load() {
         let layout = layout(&[1, 2, 3, 4, 5, 6, 7, 8], 3);
         let keys: u64 = 100_000;
         let mut first: BTreeMap<Uid, u64> = BTreeMap::new();
         for key in 0..keys {
-            let list = preference(&layout, 3, Token::of(&key.to_be_bytes()));
-            *first.entry(list.homes[0]).or_default() += 1;
+            let list = preference_list(&layout, 3, Token::of(&key.to_be_bytes()));
+            *first.entry(list.primaries[0]).or_default() += 1;
         }
         let replicas = 3 << layout.partition_bits();
         for (member, copies) in layout.members().iter().zip(layout.copies(3)) {
@@ -202,99 +217,103 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_holds_nothing_still_falls_back_last() {
+    fn member_without_partitions_is_the_last_fallback() {
         let layout = layout(&[1_000_000, 1_000_000, 1_000_000, 1_000_000, 1], 1);
         let idle = layout.member_named("n4").unwrap().uid;
         assert_eq!(layout.copies(3)[usize::from(layout.slot(idle).unwrap())], 0);
-        let list = preference(&layout, 3, Token::of(b"k"));
+        let list = preference_list(&layout, 3, Token::of(b"k"));
         assert_eq!((list.fallbacks.len(), list.fallbacks[1]), (2, idle));
     }
 
     #[test]
-    fn who_stands_in_is_for_the_newest_layout_to_say() {
+    fn fallbacks_come_from_the_newest_layout() {
         use crate::placement::layout::{Change, DEFAULT_KEYSPACE};
         let before = layout(&[1; 8], 1);
         let default = before.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
         let (id, token) = (default.id(), Token::of(b"k"));
         // A write started when N was 3, and its coordinator has since learned that N is 5.
         let change = Change::SetKeyspace(Keyspace { n: 5, r: 3, w: 3, ..default });
-        let after = before.changed(&[change], Vec::new(), None).unwrap();
+        let after = before.with_changes(&[change], Vec::new(), None).unwrap();
         assert!(!after.tables().contains_key(&3));
         let history = History::new(before).with_child(after).unwrap();
-        let homes = parties(&history, id, token, None).unwrap().homes;
-        let others = stand_ins(history.head(), id, token, &homes);
-        assert_eq!(others.len(), 8 - homes.len());
-        assert!(others.iter().all(|uid| !homes.contains(uid)));
-        let gone = history.head().changed(&[Change::DropKeyspace(id)], Vec::new(), None);
+        let primaries = replica_sets(&history, id, token, None).unwrap().primaries;
+        let others = fallbacks_for(history.head(), id, token, &primaries);
+        assert_eq!(others.len(), 8 - primaries.len());
+        assert!(others.iter().all(|uid| !primaries.contains(uid)));
+        let gone = history.head().with_changes(&[Change::DropKeyspace(id)], Vec::new(), None);
         assert!(gone.is_err(), "the default keyspace should not be droppable");
-        assert_eq!(stand_ins(history.head(), KeyspaceId(7), token, &homes), []);
+        assert_eq!(fallbacks_for(history.head(), KeyspaceId(7), token, &primaries), []);
     }
 
     #[test]
-    fn a_read_of_so_few_that_none_need_have_it_asks_those_that_do() {
+    fn read_with_small_r_queries_only_synced_replicas() {
         let uids = |all: &[u128]| all.iter().copied().map(Uid).collect::<Vec<Uid>>();
-        let parties = |lacking: &[u128]| Parties {
-            under: LayoutId(1),
+        let parties = |unsynced: &[u128]| ReplicaSets {
+            read_layout: LayoutId(1),
             read: uids(&[1, 2, 3]),
-            lacking: uids(lacking),
+            unsynced: uids(unsynced),
             r: 2,
             w: 2,
             write: Vec::new(),
-            sets: Vec::new(),
-            homes: uids(&[1, 2, 3]),
+            origins: Vec::new(),
+            primaries: uids(&[1, 2, 3]),
         };
         assert_eq!(parties(&[]).readers(1), uids(&[1, 2, 3]));
         // Two replicas are synced and made the set readable, so any two of the three include one of
         // them.
         assert_eq!(parties(&[2]).readers(2), uids(&[1, 2, 3]));
         assert_eq!(parties(&[2]).readers(1), uids(&[1, 3]));
-        assert_eq!(parties(&[1, 2]).readers(2), uids(&[1, 2, 3]), "too few replicas are synced to exclude the others");
+        assert_eq!(
+            parties(&[1, 2]).readers(2),
+            uids(&[1, 2, 3]),
+            "too few replicas are synced to exclude the others"
+        );
     }
 
     #[test]
-    fn fallbacks_follow_the_next_rows_and_stop_at_the_bound() {
+    fn fallbacks_follow_the_next_rows_up_to_the_limit() {
         let layout = layout(&[1; 40], 5);
-        let list = preference(&layout, 3, Token(0));
+        let list = preference_list(&layout, 3, Token(0));
         assert_eq!(list.fallbacks.len(), FALLBACKS_MAX);
         let mut met = layout.replicas(3, 1).map(|member| member.uid);
-        let next = met.find(|uid| !list.homes.contains(uid));
+        let next = met.find(|uid| !list.primaries.contains(uid));
         assert!(next.is_none_or(|next| next == list.fallbacks[0]));
     }
 
     #[test]
-    fn the_fallbacks_of_a_node_are_many() {
+    fn hints_for_one_node_are_spread_over_all_others() {
         let layout = layout(&[1; 12], 3);
         let down = layout.members()[0].uid;
-        let mut stand_ins = BTreeSet::new();
+        let mut first_fallbacks = BTreeSet::new();
         for partition in 0..layout.partitions() {
             let (token, _) = Token::range(partition, layout.partition_bits());
-            let list = preference(&layout, 3, token);
-            if list.homes.contains(&down) {
-                stand_ins.insert(list.fallbacks[0]);
+            let list = preference_list(&layout, 3, token);
+            if list.primaries.contains(&down) {
+                first_fallbacks.insert(list.fallbacks[0]);
             }
         }
-        assert_eq!(stand_ins.len(), 11);
+        assert_eq!(first_fallbacks.len(), 11);
     }
 
     proptest! {
         #[test]
-        fn homes_are_the_row_and_fallbacks_are_others(
+        fn primaries_match_the_row_and_fallbacks_are_disjoint(
             weights in prop::collection::vec(1u32..=8, 3..=30),
             zones in 1usize..=5,
             token: u128,
         ) {
             let layout = layout(&weights, zones);
-            let list = preference(&layout, 3, Token(token));
+            let list = preference_list(&layout, 3, Token(token));
             let partition = layout.partition_of(Token(token));
             let row: BTreeSet<Uid> = layout.replicas(3, partition).map(|m| m.uid).collect();
-            let homes: BTreeSet<Uid> = list.homes.iter().copied().collect();
-            prop_assert_eq!(list.homes.len(), 3);
-            prop_assert_eq!(&homes, &row);
+            let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
+            prop_assert_eq!(list.primaries.len(), 3);
+            prop_assert_eq!(&primaries, &row);
             let fallbacks: BTreeSet<Uid> = list.fallbacks.iter().copied().collect();
             prop_assert_eq!(fallbacks.len(), list.fallbacks.len());
             prop_assert_eq!(fallbacks.len(), FALLBACKS_MAX.min(weights.len() - 3));
-            prop_assert!(fallbacks.is_disjoint(&homes));
-            prop_assert_eq!(list, preference(&layout.clone(), 3, Token(token)));
+            prop_assert!(fallbacks.is_disjoint(&primaries));
+            prop_assert_eq!(list, preference_list(&layout.clone(), 3, Token(token)));
         }
     }
 }

@@ -19,7 +19,10 @@ pub struct Table {
 
 impl Table {
     pub fn new(n: u8, slots: Vec<u16>) -> Self {
-        assert!(n > 0 && slots.len().is_multiple_of(usize::from(n)), "the number of entries must be a multiple of a nonzero N");
+        assert!(
+            n > 0 && slots.len().is_multiple_of(usize::from(n)),
+            "the number of entries must be a multiple of a nonzero N"
+        );
         Self { n, slots }
     }
 
@@ -48,20 +51,20 @@ impl Table {
     /// membership change. Replicas on nodes that left become [`EMPTY`]. Both slices must be ordered
     /// by UID.
     pub fn relabelled(&self, from: &[Member], to: &[Member]) -> Self {
-        self.with_places(from, to, &BTreeMap::new())
+        self.relabelled_with_replacements(from, to, &BTreeMap::new())
     }
 
     /// Works like [`Table::relabelled`], but gives the replicas of each replaced node to its
     /// successor in `replacements`.
-    pub(crate) fn with_places(
+    pub(crate) fn relabelled_with_replacements(
         &self,
         from: &[Member],
         to: &[Member],
-        places: &BTreeMap<Uid, Uid>,
+        replacements: &BTreeMap<Uid, Uid>,
     ) -> Self {
         let moved: Vec<u16> = from
             .iter()
-            .map(|member| places.get(&member.uid).unwrap_or(&member.uid))
+            .map(|member| replacements.get(&member.uid).unwrap_or(&member.uid))
             .map(|uid| to.binary_search_by_key(uid, |other| other.uid))
             .map(|found| found.map_or(EMPTY, |slot| slot as u16))
             .collect();
@@ -73,7 +76,7 @@ impl Table {
 
     /// Returns the table with at least 2^`bits` partitions. Each split partition passes its row on
     /// to both halves, so no replica moves.
-    pub fn doubled_to(&self, bits: u32) -> Self {
+    pub fn split_to(&self, bits: u32) -> Self {
         let (n, mut slots) = (usize::from(self.n), self.slots.clone());
         while slots.len() < n << bits {
             slots = slots.chunks_exact(n).flat_map(|row| [row, row].concat()).collect();

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_failure_never_removes_the_doubt_about_an_abandoned_attempt() {
+    fn abandoned_attempt_stays_in_doubt_after_later_failures() {
         for policy in [Idempotent, AtMostOnce, Linearizable, Batched] {
             for cause in CAUSES {
                 let mut attempts = Attempts::new(policy);

@@ -10,65 +10,65 @@ use bytes::Bytes;
 
 /// One replica's copy of a key in a scan page.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Copied {
+pub enum PageEntry {
     /// The complete object, including its values.
-    Whole(Object),
+    Full(Object),
     /// The object without its values.
     Outline(Outline),
 }
 
-impl Copied {
+impl PageEntry {
     /// Returns whether the copy is partial because of corruption.
     pub fn is_partial(&self) -> bool {
-        matches!(self, Self::Whole(object) if object.is_partial())
+        matches!(self, Self::Full(object) if object.is_partial())
     }
 }
 
-impl From<Page> for Page<Copied> {
+impl From<Page> for Page<PageEntry> {
     fn from(page: Page) -> Self {
-        let entries = page.entries.into_iter().map(|(key, object)| (key, Copied::Whole(object)));
+        let entries = page.entries.into_iter().map(|(key, object)| (key, PageEntry::Full(object)));
         Self { entries: entries.collect(), through: page.through }
     }
 }
 
 /// The scan pages received so far.
 #[derive(Debug)]
-pub struct Pages {
+pub struct PageCollector {
     keyspace: KeyspaceId,
     order: Order,
-    whole: Vec<Page>,
-    outlined: Vec<(Uid, Page<Copied>)>,
+    full: Vec<Page>,
+    outlined: Vec<(Uid, Page<PageEntry>)>,
 }
 
-impl Pages {
+impl PageCollector {
     /// Creates an empty collector for a scan in the given order.
     pub fn new(keyspace: KeyspaceId, order: Order) -> Self {
-        Self { keyspace, order, whole: Vec::new(), outlined: Vec::new() }
+        Self { keyspace, order, full: Vec::new(), outlined: Vec::new() }
     }
 
     /// Adds the page received from a replica.
-    pub fn take(&mut self, from: Uid, page: Page<Copied>) {
-        if page.entries.iter().any(|(_, copy)| matches!(copy, Copied::Outline(_))) {
+    pub fn add(&mut self, from: Uid, page: Page<PageEntry>) {
+        if page.entries.iter().any(|(_, copy)| matches!(copy, PageEntry::Outline(_))) {
             return self.outlined.push((from, page));
         }
-        let whole = |(key, copy)| match copy {
-            Copied::Whole(object) => Some((key, object)),
-            Copied::Outline(_) => None,
+        let full = |(key, copy)| match copy {
+            PageEntry::Full(object) => Some((key, object)),
+            PageEntry::Outline(_) => None,
         };
-        let entries = page.entries.into_iter().filter_map(whole).collect();
-        self.whole.push(Page { entries, through: page.through });
+        let entries = page.entries.into_iter().filter_map(full).collect();
+        self.full.push(Page { entries, through: page.through });
     }
 
     /// Fills in the values of pages that arrived without them. Call this when no requests are in
     /// flight. Returns the replicas that must be asked again for values, because their copies
     /// differ or no replica has sent values.
-    pub fn fill(&mut self) -> Vec<Uid> {
+    pub fn fill_values(&mut self) -> Vec<Uid> {
         let mut again = Vec::new();
         for (from, page) in std::mem::take(&mut self.outlined) {
-            match self.whole.iter().find_map(|whole| self.filled(&page, whole)) {
-                Some(page) => self.whole.push(page),
+            match self.full.iter().find_map(|full| self.with_values(&page, full)) {
+                Some(page) => self.full.push(page),
                 // Ask only one replica for values, since they may be sufficient for the others.
-                None if self.whole.is_empty() && !again.is_empty() => {
+                None if self.full.is_empty() && !again.is_empty() => {
                     self.outlined.push((from, page));
                 }
                 None => again.push(from),
@@ -79,20 +79,20 @@ impl Pages {
 
     /// Fills `page` with the values of `full`, up to the end of the shorter page. Returns `None` if
     /// the page needs values that `full` lacks.
-    fn filled(&self, page: &Page<Copied>, whole: &Page) -> Option<Page> {
-        let through = [&page.through, &whole.through].into_iter().flatten().cloned();
-        let through = through.reduce(|one, other| self.order.nearer(one, other));
-        let is_reached = |(key, _): &(Bytes, Copied)| {
-            let place = (token(self.keyspace, key), key.clone());
-            through.as_ref().is_none_or(|end| self.order.reaches(end, &place))
+    fn with_values(&self, page: &Page<PageEntry>, full: &Page) -> Option<Page> {
+        let through = [&page.through, &full.through].into_iter().flatten().cloned();
+        let through = through.reduce(|one, other| self.order.earlier(one, other));
+        let is_reached = |(key, _): &(Bytes, PageEntry)| {
+            let position = (token(self.keyspace, key), key.clone());
+            through.as_ref().is_none_or(|end| self.order.reaches(end, &position))
         };
         let reached = page.entries.partition_point(is_reached);
-        let mut values = whole.entries.iter(); // both pages are in the same order
+        let mut values = full.entries.iter(); // both pages are in the same order
         let mut entries = Vec::with_capacity(reached);
         for (key, copy) in &page.entries[..reached] {
             let object = match copy {
-                Copied::Whole(object) => object.clone(),
-                Copied::Outline(outline) => {
+                PageEntry::Full(object) => object.clone(),
+                PageEntry::Outline(outline) => {
                     outline.with_values_of(&values.find(|(other, _)| other == key)?.1)?
                 }
             };
@@ -102,8 +102,8 @@ impl Pages {
     }
 
     /// Returns all pages that have their values.
-    pub fn into_whole(self) -> Vec<Page> {
-        self.whole
+    pub fn into_full_pages(self) -> Vec<Page> {
+        self.full
     }
 }
 
@@ -111,7 +111,7 @@ impl Pages {
 mod tests {
     use super::*;
     use crate::id::RequestId;
-    use crate::quorum::scan::join;
+    use crate::quorum::scan::merge_pages;
     use crate::value::Value;
     use crate::version::hlc::Counter;
     use crate::version::object::Record;
@@ -124,12 +124,12 @@ mod tests {
     fn object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let (value, request) = (Some(Value::Plain("v".into())), RequestId(write.into()));
-        let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
-        Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 
     /// Returns the page that a replica with these copies sends, limited to `limit` keys.
-    fn page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<Copied> {
+    fn page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<PageEntry> {
         let key = |number: &u8| Bytes::from(vec![*number]);
         let mut entries: Vec<_> =
             copies.iter().map(|(it, write)| (key(it), object(*write))).collect();
@@ -138,8 +138,8 @@ mod tests {
         entries.truncate(limit);
         let copied =
             |(number, (key, object)): (usize, (Bytes, Object))| match outlined && number % 4 > 0 {
-                true => (key, Copied::Outline(Outline::of(&object))),
-                false => (key, Copied::Whole(object)), // a small object is sent in full
+                true => (key, PageEntry::Outline(Outline::from_object(&object))),
+                false => (key, PageEntry::Full(object)), // a small object is sent in full
             };
         Page { entries: entries.into_iter().enumerate().map(copied).collect(), through }
     }
@@ -150,30 +150,30 @@ mod tests {
 
     proptest! {
         #[test]
-        fn with_outlines_it_comes_to_the_same(
+        fn outlines_give_the_same_result_as_full_objects(
             replicas in prop::collection::vec((copies(), 1..30_usize, any::<bool>()), 1..4)
         ) {
-            let mut pages = Pages::new(KEYSPACE, Order::Ascending);
+            let mut pages = PageCollector::new(KEYSPACE, Order::Ascending);
             let sent = |at: u128, outlined| {
                 let (copies, limit, _) = &replicas[at as usize];
                 page(copies, *limit, outlined)
             };
-            let mut whole = Pages::new(KEYSPACE, Order::Ascending);
+            let mut full = PageCollector::new(KEYSPACE, Order::Ascending);
             for (at, (.., outlined)) in (0..).zip(&replicas) {
-                pages.take(Uid(at), sent(at, *outlined));
-                whole.take(Uid(at), sent(at, false));
+                pages.add(Uid(at), sent(at, *outlined));
+                full.add(Uid(at), sent(at, false));
             }
             for round in 0.. {
-                let again = pages.fill();
+                let again = pages.fill_values();
                 if again.is_empty() {
                     break;
                 }
                 prop_assert!(round < replicas.len(), "replicas are asked again without end");
-                again.into_iter().for_each(|uid| pages.take(uid, sent(uid.0, false)));
+                again.into_iter().for_each(|uid| pages.add(uid, sent(uid.0, false)));
             }
-            let [found, expected] = [pages, whole].map(|pages| {
-                let joined = join(KEYSPACE, pages.into_whole(), Order::Ascending);
-                (joined.page.entries, joined.page.through, joined.unlike)
+            let [found, expected] = [pages, full].map(|pages| {
+                let joined = merge_pages(KEYSPACE, pages.into_full_pages(), Order::Ascending);
+                (joined.page.entries, joined.page.through, joined.divergent)
             });
             prop_assert_eq!(found, expected);
         }

@@ -41,32 +41,32 @@ pub struct ReadSpec {
     pub fallbacks: Vec<Uid>,
     /// For blocking repair, the number of replicas that must store the merged object before the
     /// response. `None` means that repair runs in the background.
-    pub repair_first: Option<u8>,
+    pub blocking_repair: Option<u8>,
     /// For blocking repair, the other active replica sets, each of which must store the result on a
     /// write quorum.
-    pub also: Vec<WriteSet>,
+    pub other_sets: Vec<WriteSet>,
 }
 
 /// An action for the caller to perform. A read emits `Respond` or `Fail` exactly once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadStep {
     /// Request this replica's copy.
-    Ask(Uid),
+    Query(Uid),
     /// Send the merged object to this replica.
     Repair(Uid),
     /// Respond to the client with the merged object.
-    Answer,
+    Respond,
     /// Report to the client that the read quorum cannot be met.
     Fail,
 }
 
 /// The reason a replica's copy does not count toward the read quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoVote {
+pub enum IneligibleReason {
     /// The copy is corrupt, and no other node has any data for the key.
-    Lost,
+    Unrecoverable,
     /// The copy is corrupt, and too few other replicas responded to rebuild it.
-    Damaged,
+    Corrupt,
     /// The replica's node lost data and is not in sync yet.
     LostData,
 }
@@ -80,31 +80,34 @@ pub struct Read {
     copies: SmallMap<Uid, Object>,
     failed: BTreeSet<Uid>,
     /// The primaries that sent a copy but do not count toward read quorums.
-    voteless: BTreeSet<Uid>,
+    ineligible: BTreeSet<Uid>,
     /// The replicas that failed because their copies are corrupt. They are sent the merged object.
-    damaged: BTreeSet<Uid>,
-    joined: Object,
+    corrupt: BTreeSet<Uid>,
+    merged: Object,
     repairing: BTreeSet<Uid>,
     repaired: BTreeSet<Uid>,
     /// The sets that must store the merged object before the response. This is filled in when the
     /// read quorum is met.
-    must_hold: Vec<WriteSet>,
+    required_sets: Vec<WriteSet>,
     phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    Asking,
-    RepairingFirst,
-    Over,
+    Querying,
+    BlockingRepair,
+    Finished,
 }
 
 impl Read {
     /// Starts a get by querying the first R replicas.
     pub fn start(spec: ReadSpec) -> (Self, Vec<ReadStep>) {
-        assert!(spec.order.len() >= usize::from(spec.quorum.needed), "R must not exceed the number of replicas");
         assert!(
-            spec.fallbacks.is_empty() || spec.repair_first.is_none(),
+            spec.order.len() >= usize::from(spec.quorum.needed),
+            "R must not exceed the number of replicas"
+        );
+        assert!(
+            spec.fallbacks.is_empty() || spec.blocking_repair.is_none(),
             "a strict get must not use fallbacks"
         );
         let mut read = Self {
@@ -112,38 +115,39 @@ impl Read {
             waiting: BTreeSet::new(),
             copies: SmallMap::new(),
             failed: BTreeSet::new(),
-            voteless: BTreeSet::new(),
-            damaged: BTreeSet::new(),
-            joined: Object::default(),
+            ineligible: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
+            merged: Object::default(),
             repairing: BTreeSet::new(),
             repaired: BTreeSet::new(),
-            must_hold: Vec::new(),
-            phase: Phase::Asking,
+            required_sets: Vec::new(),
+            phase: Phase::Querying,
             spec,
         };
-        let steps = (0..read.spec.quorum.needed).flat_map(|_| read.ask_next()).collect();
+        let steps = (0..read.spec.quorum.needed).flat_map(|_| read.query_next()).collect();
         (read, steps)
     }
 
     /// Processes a replica's copy. `is_eligible` is whether the copy is known to be complete and so
     /// counts toward the read quorum. Returns the next steps and, if the copy does not count, the
     /// reason.
-    pub fn hear(
+    pub fn handle_response(
         &mut self,
         from: Uid,
         copy: Object,
-        votes: bool,
-    ) -> (Vec<ReadStep>, Option<NoVote>) {
-        if votes {
+        is_eligible: bool,
+    ) -> (Vec<ReadStep>, Option<IneligibleReason>) {
+        if is_eligible {
             return (self.reply(from, copy), None);
         }
         if copy.is_partial() && copy.clock().is_empty() {
-            return (self.damaged(from), Some(NoVote::Lost));
+            return (self.reply_corrupt(from), Some(IneligibleReason::Unrecoverable));
         }
-        let why = if copy.is_partial() { NoVote::Damaged } else { NoVote::LostData };
+        let reason =
+            if copy.is_partial() { IneligibleReason::Corrupt } else { IneligibleReason::LostData };
         // In a sloppy keyspace, the copy counts like a fallback's.
-        let why = self.spec.repair_first.map(|_| why);
-        (self.reply_without_vote(from, copy), why)
+        let reason = self.spec.blocking_repair.map(|_| reason);
+        (self.reply_ineligible(from, copy), reason)
     }
 
     /// Processes a copy that counts toward the read quorum. An absent key is an empty object.
@@ -153,33 +157,33 @@ impl Read {
         }
         // The merged object must not change during blocking repair, because the response must equal
         // what the replicas were sent.
-        if self.phase != Phase::RepairingFirst {
-            self.joined.merge(&copy);
+        if self.phase != Phase::BlockingRepair {
+            self.merged.merge(&copy);
         }
         self.copies.insert(from, copy);
         match self.phase {
-            Phase::Asking if self.is_met() => self.quorum_met(),
-            Phase::Over => self.repair_behind(),
-            Phase::RepairingFirst => self.repair_until_quorum(),
+            Phase::Querying if self.is_quorum_met() => self.on_quorum_met(),
+            Phase::Finished => self.repair_stale(),
+            Phase::BlockingRepair => self.repair_until_quorum(),
             // R nodes responded, but none has the key and none can prove its absence.
-            Phase::Asking if self.waiting.is_empty() && self.is_number_there() => {
-                match self.ask_next() {
+            Phase::Querying if self.waiting.is_empty() && self.has_enough_responses() => {
+                match self.query_next() {
                     none if none.is_empty() => self.end(ReadStep::Fail),
                     another => another,
                 }
             }
-            Phase::Asking => Vec::new(),
+            Phase::Querying => Vec::new(),
         }
     }
 
     /// Processes a copy from a replica that lost data, whose contents are valid but may be
     /// incomplete. In a strict keyspace, the copy does not count. In a sloppy keyspace, it counts
     /// like a fallback's copy and does not prove that the key is absent.
-    pub fn reply_without_vote(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
+    pub fn reply_ineligible(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
-            self.voteless.insert(from);
+            self.ineligible.insert(from);
         }
-        match self.spec.repair_first {
+        match self.spec.blocking_repair {
             None => self.reply(from, copy),
             Some(_) => self.fail(from),
         }
@@ -191,15 +195,15 @@ impl Read {
             return Vec::new();
         }
         // A replica that is only ineligible for reads can still be sent the merged object.
-        if !self.voteless.contains(&from) {
+        if !self.ineligible.contains(&from) {
             self.failed.insert(from);
         }
-        if self.phase != Phase::Asking {
+        if self.phase != Phase::Querying {
             return Vec::new();
         }
-        let steps = self.ask_next();
+        let steps = self.query_next();
         let possible = self.copies.len() + self.waiting.len();
-        let over = self.waiting.is_empty() && !self.is_met();
+        let over = self.waiting.is_empty() && !self.is_quorum_met();
         if possible < usize::from(self.spec.quorum.needed) || over {
             self.end(ReadStep::Fail)
         } else {
@@ -210,14 +214,14 @@ impl Read {
     /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count,
     /// because treating it as an absent key could hide a value. The replica is sent the merged
     /// object once there is one.
-    pub fn damaged(&mut self, from: Uid) -> Vec<ReadStep> {
+    pub fn reply_corrupt(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.contains(&from) {
             return Vec::new();
         }
-        self.damaged.insert(from);
+        self.corrupt.insert(from);
         let mut steps = self.fail(from);
-        if self.phase == Phase::Over && !self.copies.is_empty() {
-            steps.extend(self.repair_behind());
+        if self.phase == Phase::Finished && !self.copies.is_empty() {
+            steps.extend(self.repair_stale());
         }
         steps
     }
@@ -225,30 +229,30 @@ impl Read {
     /// Queries or repairs one more replica because the outstanding requests are slow.
     pub fn hedge(&mut self) -> Vec<ReadStep> {
         match self.phase {
-            Phase::Asking if self.next < self.spec.order.len() => self.ask_next(),
-            Phase::RepairingFirst => {
+            Phase::Querying if self.next < self.spec.order.len() => self.query_next(),
+            Phase::BlockingRepair => {
                 let all: Vec<Uid> =
-                    self.must_hold.iter().flat_map(|set| set.members.clone()).collect();
+                    self.required_sets.iter().flat_map(|set| set.members.clone()).collect();
                 self.repair_idle(1, &all)
             }
-            Phase::Asking => Vec::new(),
-            Phase::Over => Vec::new(),
+            Phase::Querying => Vec::new(),
+            Phase::Finished => Vec::new(),
         }
     }
 
     /// Records the result of a repair. `stored` is whether the replica persisted the merged object.
-    pub fn repair_ended(&mut self, on: Uid, stored: bool) -> Vec<ReadStep> {
+    pub fn record_repair(&mut self, on: Uid, stored: bool) -> Vec<ReadStep> {
         self.repairing.remove(&on);
         if stored {
             self.repaired.insert(on);
         } else {
             self.failed.insert(on);
         }
-        if self.phase != Phase::RepairingFirst {
+        if self.phase != Phase::BlockingRepair {
             return Vec::new();
         }
         if stored {
-            self.copies.insert(on, self.joined.clone());
+            self.copies.insert(on, self.merged.clone());
         }
         self.repair_until_quorum()
     }
@@ -259,8 +263,8 @@ impl Read {
     }
 
     /// Returns the merge of all copies received.
-    pub fn joined(&self) -> &Object {
-        &self.joined
+    pub fn merged(&self) -> &Object {
+        &self.merged
     }
 
     /// Returns each replica's copy as received, or the merged object if a blocking repair has
@@ -280,8 +284,8 @@ impl Read {
     }
 
     /// Returns the replicas whose copies match the merged object.
-    pub fn holding(&self) -> impl Iterator<Item = Uid> {
-        self.copies.iter().filter(|(_, copy)| copy.agrees_with(&self.joined)).map(|(uid, _)| *uid)
+    pub fn up_to_date(&self) -> impl Iterator<Item = Uid> {
+        self.copies.iter().filter(|(_, copy)| copy.agrees_with(&self.merged)).map(|(uid, _)| *uid)
     }
 
     /// Returns the replicas with a repair in flight.
@@ -290,73 +294,75 @@ impl Read {
     }
 
     /// Returns whether the get has finished and has no outstanding responses or repairs.
-    pub fn is_over(&self) -> bool {
-        self.phase == Phase::Over && self.waiting.is_empty() && self.repairing.is_empty()
+    pub fn is_finished(&self) -> bool {
+        self.phase == Phase::Finished && self.waiting.is_empty() && self.repairing.is_empty()
     }
 
-    fn ask_next(&mut self) -> Vec<ReadStep> {
+    fn query_next(&mut self) -> Vec<ReadStep> {
         let mut nodes = self.spec.order.iter().chain(&self.spec.fallbacks);
         let Some(&node) = nodes.nth(self.next) else {
             return Vec::new();
         };
         self.next += 1;
         self.waiting.insert(node);
-        vec![ReadStep::Ask(node)]
+        vec![ReadStep::Query(node)]
     }
 
     fn end(&mut self, step: ReadStep) -> Vec<ReadStep> {
-        if self.phase == Phase::Over {
+        if self.phase == Phase::Finished {
             return Vec::new();
         }
-        self.phase = Phase::Over;
+        self.phase = Phase::Finished;
         vec![step]
     }
 
-    fn quorum_met(&mut self) -> Vec<ReadStep> {
-        let all_agree = self.behind().next().is_none();
-        if let Some(needed) = self.spec.repair_first {
+    fn on_quorum_met(&mut self) -> Vec<ReadStep> {
+        let all_agree = self.stale_replicas().next().is_none();
+        if let Some(needed) = self.spec.blocking_repair {
             if !all_agree {
                 let members = self.spec.order.clone();
-                self.must_hold.push(WriteSet { members, needed });
+                self.required_sets.push(WriteSet { members, needed });
             }
-            if !self.joined.clock().is_empty() {
-                self.must_hold.extend(self.spec.also.iter().cloned());
+            if !self.merged.clock().is_empty() {
+                self.required_sets.extend(self.spec.other_sets.iter().cloned());
             }
         }
-        if !self.must_hold.is_empty() {
-            self.phase = Phase::RepairingFirst;
+        if !self.required_sets.is_empty() {
+            self.phase = Phase::BlockingRepair;
             return self.repair_until_quorum();
         }
-        let mut steps = self.end(ReadStep::Answer);
-        steps.extend(self.repair_behind());
+        let mut steps = self.end(ReadStep::Respond);
+        steps.extend(self.repair_stale());
         steps
     }
 
     /// Returns the number of replicas that sent a complete copy. Fallbacks do not count.
-    pub fn voters(&self) -> usize {
-        let votes = |uid: &&Uid| self.spec.order.contains(uid) && !self.voteless.contains(uid);
-        self.copies.keys().filter(votes).count()
+    pub fn eligible_responses(&self) -> usize {
+        let is_eligible =
+            |uid: &&Uid| self.spec.order.contains(uid) && !self.ineligible.contains(uid);
+        self.copies.keys().filter(is_eligible).count()
     }
 
-    fn is_number_there(&self) -> bool {
+    fn has_enough_responses(&self) -> bool {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
     }
 
     /// Returns whether R nodes have responded and, if none has the key, at least one of them is a
     /// primary that counts toward read quorums.
-    fn is_met(&self) -> bool {
-        self.is_number_there() && (!self.joined.clock().is_empty() || self.voters() > 0)
+    fn is_quorum_met(&self) -> bool {
+        self.has_enough_responses()
+            && (!self.merged.clock().is_empty() || self.eligible_responses() > 0)
     }
 
     /// Returns the primaries whose copies differ from the merged object.
-    fn behind(&self) -> impl Iterator<Item = Uid> {
-        let behind = self.copies.iter().filter(|(_, copy)| !copy.agrees_with(&self.joined));
+    fn stale_replicas(&self) -> impl Iterator<Item = Uid> {
+        let behind = self.copies.iter().filter(|(_, copy)| !copy.agrees_with(&self.merged));
         behind.map(|(uid, _)| *uid).filter(|uid| self.spec.order.contains(uid))
     }
 
-    fn repair_behind(&mut self) -> Vec<ReadStep> {
-        let damaged = std::mem::take(&mut self.damaged);
-        let behind = self.behind().filter(|uid| !self.failed.contains(uid)).chain(damaged);
+    fn repair_stale(&mut self) -> Vec<ReadStep> {
+        let corrupt = std::mem::take(&mut self.corrupt);
+        let behind = self.stale_replicas().filter(|uid| !self.failed.contains(uid)).chain(corrupt);
         let behind: Vec<Uid> = behind.filter(|uid| !self.repairing.contains(uid)).collect();
         self.repairing.extend(&behind);
         behind.into_iter().map(ReadStep::Repair).collect()
@@ -365,23 +371,23 @@ impl Read {
     /// Repairs replicas until a write quorum of each set stores the merged object. Stale replicas
     /// are repaired first, followed by as many unqueried replicas as needed.
     fn repair_until_quorum(&mut self) -> Vec<ReadStep> {
-        let mut steps = self.repair_behind();
+        let mut steps = self.repair_stale();
         let (mut met, mut possible) = (true, true);
-        for set in self.must_hold.clone() {
+        for set in self.required_sets.clone() {
             let needed = usize::from(set.needed);
-            let holding = self.holding().filter(|uid| set.members.contains(uid)).count();
+            let holding = self.up_to_date().filter(|uid| set.members.contains(uid)).count();
             if holding >= needed {
                 continue;
             }
             met = false;
-            let under_way = self.repairing.iter().filter(|uid| set.members.contains(uid)).count();
-            let more = needed.saturating_sub(holding + under_way);
+            let in_flight = self.repairing.iter().filter(|uid| set.members.contains(uid)).count();
+            let more = needed.saturating_sub(holding + in_flight);
             let idle = self.repair_idle(more, &set.members);
             possible &= idle.len() >= more;
             steps.extend(idle);
         }
         match () {
-            () if met => steps.extend(self.end(ReadStep::Answer)),
+            () if met => steps.extend(self.end(ReadStep::Respond)),
             () if !possible => steps.extend(self.end(ReadStep::Fail)),
             () => {}
         }
@@ -416,15 +422,15 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn start(r: u8, repair_first: Option<u8>) -> (Read, Vec<ReadStep>) {
+    fn start(r: u8, blocking_repair: Option<u8>) -> (Read, Vec<ReadStep>) {
         let quorum = Quorum { n: 3, needed: r };
         let order = vec![A, B, C];
         Read::start(ReadSpec {
             quorum,
             order,
             fallbacks: Vec::new(),
-            repair_first,
-            also: Vec::new(),
+            blocking_repair,
+            other_sets: Vec::new(),
         })
     }
 
@@ -432,12 +438,12 @@ mod tests {
     fn copy(writes: u64) -> Object {
         let mut object = Object::default();
         for write in 1..=writes {
-            object.merge(&one(write));
+            object.merge(&single_write(write));
         }
         object
     }
 
-    fn one(write: u64) -> Object {
+    fn single_write(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let mut clock = Clock::new();
         clock.advance(dot);
@@ -446,22 +452,22 @@ mod tests {
             request: RequestId(write.into()),
             checksum: 0,
             rank: None,
-            ends_ms: None,
+            expires_at_ms: None,
         };
         Object::from_parts(clock, [(dot, record)])
     }
 
     #[test]
-    fn r_replicas_are_asked_and_r_replies_answer() {
+    fn get_queries_r_replicas_and_responds_after_r_replies() {
         let (mut read, steps) = start(2, None);
-        assert_eq!(steps, [ReadStep::Ask(A), ReadStep::Ask(B)]);
+        assert_eq!(steps, [ReadStep::Query(A), ReadStep::Query(B)]);
         assert_eq!(read.reply(A, copy(1)), []);
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Answer]);
-        assert!(read.is_over());
+        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
+        assert!(read.is_finished());
     }
 
     #[test]
-    fn fallbacks_are_asked_when_homes_fail_and_prove_no_absence_alone() {
+    fn fallbacks_replace_failed_primaries_but_cannot_prove_absence() {
         let fallen_back = |r| {
             let quorum = Quorum { n: 3, needed: r };
             let (order, fallbacks) = (vec![A, B, C], vec![Uid(10), Uid(11)]);
@@ -469,157 +475,184 @@ mod tests {
                 quorum,
                 order,
                 fallbacks,
-                repair_first: None,
-                also: Vec::new(),
+                blocking_repair: None,
+                other_sets: Vec::new(),
             });
-            assert_eq!(read.fail(B), [ReadStep::Ask(C)]);
+            assert_eq!(read.fail(B), [ReadStep::Query(C)]);
             assert_eq!(read.hedge(), [], "a hedge should not go to a fallback");
-            assert_eq!(read.fail(C), [ReadStep::Ask(Uid(10))]);
+            assert_eq!(read.fail(C), [ReadStep::Query(Uid(10))]);
             read
         };
         // A hint counts toward R, and the fallback that holds it is not repaired.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(A, copy(2)), []);
-        assert_eq!(read.reply(Uid(10), copy(1)), [ReadStep::Answer]);
+        assert_eq!(read.reply(Uid(10), copy(1)), [ReadStep::Respond]);
         // The fallback has no hint, so the primary's response decides.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(Uid(10), copy(0)), []);
-        assert_eq!(read.reply(A, copy(0)), [ReadStep::Answer]);
+        assert_eq!(read.reply(A, copy(0)), [ReadStep::Respond]);
         // No primary responds and no fallback has a hint, so the get cannot report that the key is
         // absent.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(Uid(10), copy(0)), []);
-        assert_eq!(read.fail(A), [ReadStep::Ask(Uid(11))]);
+        assert_eq!(read.fail(A), [ReadStep::Query(Uid(11))]);
         assert_eq!(read.reply(Uid(11), copy(0)), [ReadStep::Fail]);
     }
 
     #[test]
-    fn without_a_vote_what_a_copy_holds_counts_and_what_it_lacks_does_not() {
+    fn ineligible_copy_supplies_values_but_cannot_prove_absence() {
         let (mut read, _) = start(1, None);
-        assert_eq!(read.reply_without_vote(A, copy(0)), [ReadStep::Ask(B)], "another replica may have the key");
-        assert_eq!(read.reply(B, copy(1))[0], ReadStep::Answer);
+        assert_eq!(
+            read.reply_ineligible(A, copy(0)),
+            [ReadStep::Query(B)],
+            "another replica may have the key"
+        );
+        assert_eq!(read.reply(B, copy(1))[0], ReadStep::Respond);
         let (mut read, _) = start(1, None);
-        assert_eq!(read.reply_without_vote(A, copy(1)), [ReadStep::Answer]);
+        assert_eq!(read.reply_ineligible(A, copy(1)), [ReadStep::Respond]);
         let (mut read, _) = start(1, None);
-        for (uid, then) in [(A, ReadStep::Ask(B)), (B, ReadStep::Ask(C)), (C, ReadStep::Fail)] {
-            assert_eq!(read.reply_without_vote(uid, copy(0)), [then], "no replica can prove that the key is absent");
+        for (uid, then) in [(A, ReadStep::Query(B)), (B, ReadStep::Query(C)), (C, ReadStep::Fail)] {
+            assert_eq!(
+                read.reply_ineligible(uid, copy(0)),
+                [then],
+                "no replica can prove that the key is absent"
+            );
         }
     }
 
     #[test]
-    fn in_a_strict_get_a_copy_without_a_vote_counts_for_nothing_and_takes_the_join() {
+    fn strict_get_ignores_ineligible_copy_but_may_repair_it() {
         let (mut read, _) = start(2, Some(2));
-        assert_eq!(read.reply_without_vote(A, copy(0)), [ReadStep::Ask(C)]);
+        assert_eq!(read.reply_ineligible(A, copy(0)), [ReadStep::Query(C)]);
         assert_eq!(read.reply(B, copy(1)), []);
         assert_eq!(read.reply(C, copy(0)), [ReadStep::Repair(C)]);
-        assert_eq!(read.repair_ended(C, false), [ReadStep::Repair(A)], "a replica that lost data should count toward the write quorum");
-        assert_eq!(read.repair_ended(A, true), [ReadStep::Answer]);
+        assert_eq!(
+            read.record_repair(C, false),
+            [ReadStep::Repair(A)],
+            "a replica that lost data should count toward the write quorum"
+        );
+        assert_eq!(read.record_repair(A, true), [ReadStep::Respond]);
     }
 
     #[test]
     fn a_failed_replica_is_replaced_by_the_next() {
         let (mut read, _) = start(2, None);
-        assert_eq!(read.fail(A), [ReadStep::Ask(C)]);
+        assert_eq!(read.fail(A), [ReadStep::Query(C)]);
         assert_eq!(read.reply(B, copy(1)), []);
         assert_eq!(read.fail(C), [ReadStep::Fail]);
         assert_eq!(read.reply(C, copy(1)), [], "a late response should be ignored");
     }
 
     #[test]
-    fn a_replica_found_behind_is_sent_the_join_behind_the_answer() {
+    fn stale_replica_is_repaired_after_the_response() {
         let (mut read, _) = start(2, None);
         read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Answer, ReadStep::Repair(B)]);
-        assert_eq!(read.joined(), &copy(2));
-        assert_eq!(read.repair_ended(B, true), []);
-        assert!(read.is_over() && read.repaired().contains(&B));
+        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond, ReadStep::Repair(B)]);
+        assert_eq!(read.merged(), &copy(2));
+        assert_eq!(read.record_repair(B, true), []);
+        assert!(read.is_finished() && read.repaired().contains(&B));
     }
 
     #[test]
     fn a_late_reply_is_still_repaired_and_may_repair_others() {
         let (mut read, _) = start(2, None);
-        assert_eq!(read.hedge(), [ReadStep::Ask(C)]);
+        assert_eq!(read.hedge(), [ReadStep::Query(C)]);
         read.reply(A, copy(1));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Answer]);
+        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
         assert_eq!(read.reply(C, copy(2)), [ReadStep::Repair(A), ReadStep::Repair(B)]);
     }
 
     #[test]
-    fn a_strict_get_answers_once_a_write_quorum_holds_the_join() {
+    fn strict_get_responds_once_a_write_quorum_has_the_merged_object() {
         let (mut read, _) = start(2, Some(2));
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
-        assert_eq!(read.repair_ended(B, true), [ReadStep::Answer]);
+        assert_eq!(read.record_repair(B, true), [ReadStep::Respond]);
     }
 
     #[test]
-    fn what_a_strict_get_returns_is_on_a_write_quorum_of_every_set() {
+    fn strict_get_result_is_stored_on_a_write_quorum_of_every_set() {
         let (d, e) = (Uid(4), Uid(5));
         let begin = || {
             let quorum = Quorum { n: 3, needed: 2 };
-            let also = vec![WriteSet { members: vec![B, d, e], needed: 2 }];
-            let (order, repair_first) = (vec![A, B, C], Some(2));
-            Read::start(ReadSpec { quorum, order, fallbacks: Vec::new(), repair_first, also }).0
+            let other_sets = vec![WriteSet { members: vec![B, d, e], needed: 2 }];
+            let (order, blocking_repair) = (vec![A, B, C], Some(2));
+            Read::start(ReadSpec {
+                quorum,
+                order,
+                fallbacks: Vec::new(),
+                blocking_repair,
+                other_sets,
+            })
+            .0
         };
         // The copies agree and B is in both sets, so one more replica of the other set is needed.
         let mut read = begin();
         read.reply(A, copy(1));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(d)]);
-        assert_eq!(read.repair_ended(d, false), [ReadStep::Repair(e)]);
-        assert_eq!(read.repair_ended(e, true), [ReadStep::Answer]);
+        assert_eq!(read.record_repair(d, false), [ReadStep::Repair(e)]);
+        assert_eq!(read.record_repair(e, true), [ReadStep::Respond]);
         // The key is absent, so there is nothing to write back.
         let mut read = begin();
         read.reply(A, copy(0));
-        assert_eq!(read.reply(B, copy(0)), [ReadStep::Answer]);
+        assert_eq!(read.reply(B, copy(0)), [ReadStep::Respond]);
         // The copies differ, so both sets must store the merged object.
         let mut read = begin();
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B), ReadStep::Repair(d)]);
-        assert_eq!(read.repair_ended(d, true), []);
-        assert_eq!(read.repair_ended(B, true), [ReadStep::Answer]);
+        assert_eq!(read.record_repair(d, true), []);
+        assert_eq!(read.record_repair(B, true), [ReadStep::Respond]);
     }
 
     #[test]
-    fn a_strict_get_turns_to_a_replica_not_asked_when_a_repair_fails() {
+    fn strict_get_repairs_an_unqueried_replica_when_a_repair_fails() {
         let (mut read, _) = start(2, Some(2));
         read.reply(A, copy(2));
         read.reply(B, copy(1));
-        assert_eq!(read.repair_ended(B, false), [ReadStep::Repair(C)]);
-        assert_eq!(read.repair_ended(C, false), [ReadStep::Fail]);
+        assert_eq!(read.record_repair(B, false), [ReadStep::Repair(C)]);
+        assert_eq!(read.record_repair(C, false), [ReadStep::Fail]);
     }
 
     #[test]
     fn a_strict_get_is_not_held_up_by_one_repair_that_hangs() {
         let (mut read, _) = start(2, Some(2));
-        assert_eq!(read.hedge(), [ReadStep::Ask(C)]);
+        assert_eq!(read.hedge(), [ReadStep::Query(C)]);
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
-        assert_eq!(read.reply(C, copy(2)), [ReadStep::Answer], "A and C should form a write quorum");
+        assert_eq!(
+            read.reply(C, copy(2)),
+            [ReadStep::Respond],
+            "A and C should form a write quorum"
+        );
 
         let (mut read, _) = start(2, Some(2));
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
         assert_eq!(read.hedge(), [ReadStep::Repair(C)]);
-        assert_eq!(read.repair_ended(C, true), [ReadStep::Answer]);
+        assert_eq!(read.record_repair(C, true), [ReadStep::Respond]);
     }
 
     #[test]
     fn a_strict_get_that_finds_agreement_repairs_nothing() {
         let (mut read, _) = start(2, Some(2));
         read.reply(A, copy(1));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Answer]);
+        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
     }
 
     #[test]
-    fn a_damaged_copy_has_no_vote_and_is_sent_the_join() {
+    fn corrupt_copy_does_not_count_and_is_repaired() {
         let (mut read, _) = start(2, None);
-        assert_eq!(read.damaged(A), [ReadStep::Ask(C)]);
-        assert_eq!(read.reply(B, Object::default()), [], "one absent copy should not form a quorum");
+        assert_eq!(read.reply_corrupt(A), [ReadStep::Query(C)]);
+        assert_eq!(
+            read.reply(B, Object::default()),
+            [],
+            "one absent copy should not form a quorum"
+        );
         assert_eq!(
             read.reply(C, copy(1)),
-            [ReadStep::Answer, ReadStep::Repair(B), ReadStep::Repair(A)]
+            [ReadStep::Respond, ReadStep::Repair(B), ReadStep::Repair(A)]
         );
-        assert_eq!(read.joined(), &copy(1));
+        assert_eq!(read.merged(), &copy(1));
     }
 
     #[test]
@@ -631,24 +664,24 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Move {
+    enum Event {
         Reply(usize, u64),
-        ReplyWithoutVote(usize, u64),
-        Damaged(usize),
+        ReplyIneligible(usize, u64),
+        Corrupt(usize),
         Fail(usize),
         Hedge,
         RepairEnded(usize, bool),
     }
 
-    fn a_move() -> impl Strategy<Value = Move> {
+    fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
-            4 => (0usize..5, 0u64..4).prop_map(|(node, writes)| Move::Reply(node, writes)),
+            4 => (0usize..5, 0u64..4).prop_map(|(node, writes)| Event::Reply(node, writes)),
             1 => (0usize..5, 0u64..4)
-                .prop_map(|(node, writes)| Move::ReplyWithoutVote(node, writes)),
-            1 => (0usize..5).prop_map(Move::Damaged),
-            2 => (0usize..5).prop_map(Move::Fail),
-            1 => Just(Move::Hedge),
-            3 => (0usize..5, any::<bool>()).prop_map(|(node, ok)| Move::RepairEnded(node, ok)),
+                .prop_map(|(node, writes)| Event::ReplyIneligible(node, writes)),
+            1 => (0usize..5).prop_map(Event::Corrupt),
+            2 => (0usize..5).prop_map(Event::Fail),
+            1 => Just(Event::Hedge),
+            3 => (0usize..5, any::<bool>()).prop_map(|(node, ok)| Event::RepairEnded(node, ok)),
         ]
     }
 
@@ -656,14 +689,14 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
         #[test]
-        fn whatever_comes_in_whatever_order(
+        fn get_ends_exactly_once_for_any_event_order(
             n in 1u8..=5, r in 1u8..=5, w in prop::option::of(1u8..=5),
-            moves in prop::collection::vec(a_move(), 0..40)
+            events in prop::collection::vec(event(), 0..40)
         ) {
             let (r, w) = (r.min(n), w.map(|w| w.min(n)));
             let order: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
             let quorum = Quorum { n, needed: r };
-            let spec = ReadSpec { quorum, order, fallbacks: Vec::new(), repair_first: w, also: Vec::new() };
+            let spec = ReadSpec { quorum, order, fallbacks: Vec::new(), blocking_repair: w, other_sets: Vec::new() };
             let (mut read, steps) = Read::start(spec);
             let mut asked: BTreeSet<Uid> = BTreeSet::new();
             let mut replied = BTreeSet::new();
@@ -672,15 +705,15 @@ mod tests {
             let mut check = |read: &Read, steps: Vec<ReadStep>, replied: &BTreeSet<Uid>| {
                 for step in steps {
                     match step {
-                        ReadStep::Ask(node) => assert!(asked.insert(node), "a replica was queried twice"),
+                        ReadStep::Query(node) => assert!(asked.insert(node), "a replica was queried twice"),
                         ReadStep::Repair(node) => { repairing.insert(node); }
-                        ReadStep::Answer => {
+                        ReadStep::Respond => {
                             ends += 1;
                             assert!(replied.len() >= usize::from(r));
-                            let mut voters = read.copies().keys().filter(|uid| !read.voteless.contains(uid));
-                            let absent = read.joined().clock().is_empty();
+                            let mut voters = read.copies().keys().filter(|uid| !read.ineligible.contains(uid));
+                            let absent = read.merged().clock().is_empty();
                             assert!(!absent || voters.next().is_some(), "the key was reported absent without an eligible replica");
-                            let agree = read.copies().values().filter(|c| c.agrees_with(read.joined()));
+                            let agree = read.copies().values().filter(|c| c.agrees_with(read.merged()));
                             let agree = agree.count();
                             let differed = agree < replied.len() || !read.repaired().is_empty();
                             if let (Some(w), true) = (w, differed) {
@@ -694,30 +727,30 @@ mod tests {
                 (asked.clone(), repairing.clone(), ends)
             };
             let (mut now_asked, mut now_repairing, _) = check(&read, steps, &replied);
-            for m in moves {
+            for m in events {
                 let steps = match m {
-                    Move::Reply(node, writes) => {
+                    Event::Reply(node, writes) => {
                         let node = Uid(node as u128);
                         if now_asked.contains(&node) && read.waiting.contains(&node) {
                             replied.insert(node);
                         }
                         read.reply(node, copy(writes))
                     }
-                    Move::ReplyWithoutVote(node, writes) => {
+                    Event::ReplyIneligible(node, writes) => {
                         let node = Uid(node as u128);
                         // In a strict keyspace, the copy does not count.
                         if w.is_none() && now_asked.contains(&node) && read.waiting.contains(&node) {
                             replied.insert(node);
                         }
-                        read.reply_without_vote(node, copy(writes))
+                        read.reply_ineligible(node, copy(writes))
                     }
-                    Move::Damaged(node) => read.damaged(Uid(node as u128)),
-                    Move::Fail(node) => read.fail(Uid(node as u128)),
-                    Move::Hedge => read.hedge(),
-                    Move::RepairEnded(node, ok) if read.repairing.contains(&Uid(node as u128)) => {
-                        read.repair_ended(Uid(node as u128), ok)
+                    Event::Corrupt(node) => read.reply_corrupt(Uid(node as u128)),
+                    Event::Fail(node) => read.fail(Uid(node as u128)),
+                    Event::Hedge => read.hedge(),
+                    Event::RepairEnded(node, ok) if read.repairing.contains(&Uid(node as u128)) => {
+                        read.record_repair(Uid(node as u128), ok)
                     }
-                    Move::RepairEnded(..) => Vec::new(),
+                    Event::RepairEnded(..) => Vec::new(),
                 };
                 (now_asked, now_repairing, _) = check(&read, steps, &replied);
             }

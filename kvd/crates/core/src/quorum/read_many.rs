@@ -7,72 +7,72 @@
 //! individual get, which performs read repair.
 
 use crate::id::Uid;
-use crate::quorum::route::Readers;
+use crate::quorum::route::BatchReaders;
 use crate::version::object::Object;
 use std::collections::BTreeMap;
 
 /// The keys to request from each replica, as indexes into the batch.
-pub type Asks = BTreeMap<Uid, Vec<usize>>;
+pub type KeyRequests = BTreeMap<Uid, Vec<usize>>;
 
 /// The result for one key of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum KeyResult {
     /// The object that the replicas agree on, and the number of replicas that returned it.
-    Same(Object, usize),
+    Agreed(Object, usize),
     /// The result is not known yet, because a replica's response was truncated before this key.
-    Later,
+    Deferred,
     /// The key must be read by an individual get.
-    Alone,
+    NeedsSingleGet,
 }
 
 /// The state of an in-flight batch of gets.
 #[derive(Debug)]
 pub struct ReadMany {
-    keys: Vec<OneKey>,
+    keys: Vec<KeyState>,
     /// The number of keys outstanding at each node.
     waiting: BTreeMap<Uid, usize>,
 }
 
 #[derive(Debug)]
-struct OneKey {
-    readers: Readers,
+struct KeyState {
+    readers: BatchReaders,
     /// The number of replicas in `readers` that have been queried.
-    asked: usize,
+    queried: usize,
     /// The number of queried replicas that have neither responded nor failed.
     waiting: usize,
     copies: Vec<Object>,
-    is_for_later: bool,
+    is_deferred: bool,
 }
 
 impl ReadMany {
     /// Starts a batch, given the replicas to query for each key.
-    pub fn start(readers: impl IntoIterator<Item = Readers>) -> (Self, Asks) {
-        let key = |readers| OneKey {
+    pub fn start(readers: impl IntoIterator<Item = BatchReaders>) -> (Self, KeyRequests) {
+        let key = |readers| KeyState {
             readers,
-            asked: 0,
+            queried: 0,
             waiting: 0,
             copies: Vec::new(),
-            is_for_later: false,
+            is_deferred: false,
         };
         let keys = readers.into_iter().map(key).collect();
         let mut many = Self { keys, waiting: BTreeMap::new() };
-        let mut asks = Asks::new();
-        for (place, key) in many.keys.iter_mut().enumerate() {
-            (0..key.readers.needed).for_each(|_| key.ask_next(place, &mut asks));
+        let mut requests = KeyRequests::new();
+        for (index, key) in many.keys.iter_mut().enumerate() {
+            (0..key.readers.needed).for_each(|_| key.query_next(index, &mut requests));
         }
-        many.waits_for(&asks);
-        (many, asks)
+        many.add_outstanding(&requests);
+        (many, requests)
     }
 
     /// Processes a replica's response for the keys at `indexes`. `copies` may cover only a prefix
     /// of them.
-    pub fn reply(&mut self, from: Uid, places: &[usize], copies: Vec<Object>) {
-        self.waits_no_more(from, places.len());
+    pub fn reply(&mut self, from: Uid, indexes: &[usize], copies: Vec<Object>) {
+        self.remove_outstanding(from, indexes.len());
         let mut copies = copies.into_iter();
-        for place in places {
-            let (key, copy) = (&mut self.keys[*place], copies.next());
-            if !key.is_over() {
-                key.is_for_later = copy.is_none();
+        for index in indexes {
+            let (key, copy) = (&mut self.keys[*index], copies.next());
+            if !key.is_finished() {
+                key.is_deferred = copy.is_none();
                 key.copies.extend(copy);
             }
             key.waiting -= 1;
@@ -80,21 +80,21 @@ impl ReadMany {
     }
 
     /// Records that a replica failed to respond for the keys at `indexes`.
-    pub fn fail(&mut self, from: Uid, places: &[usize]) {
-        self.waits_no_more(from, places.len());
-        places.iter().for_each(|place| self.keys[*place].waiting -= 1);
+    pub fn fail(&mut self, from: Uid, indexes: &[usize]) {
+        self.remove_outstanding(from, indexes.len());
+        indexes.iter().for_each(|index| self.keys[*index].waiting -= 1);
     }
 
     /// Queries one more replica for each unresolved key, because the outstanding requests are slow.
-    pub fn hedge(&mut self) -> Asks {
-        let mut asks = Asks::new();
-        for (place, key) in self.keys.iter_mut().enumerate() {
-            if !key.is_over() {
-                key.ask_next(place, &mut asks);
+    pub fn hedge(&mut self) -> KeyRequests {
+        let mut requests = KeyRequests::new();
+        for (index, key) in self.keys.iter_mut().enumerate() {
+            if !key.is_finished() {
+                key.query_next(index, &mut requests);
             }
         }
-        self.waits_for(&asks);
-        asks
+        self.add_outstanding(&requests);
+        requests
     }
 
     /// Returns the replicas that have outstanding requests.
@@ -103,50 +103,50 @@ impl ReadMany {
     }
 
     /// Returns whether every key has a result.
-    pub fn is_over(&self) -> bool {
-        self.keys.iter().all(OneKey::is_over)
+    pub fn is_finished(&self) -> bool {
+        self.keys.iter().all(KeyState::is_finished)
     }
 
     /// Returns the result for each key, in batch order. Call this once the batch [is
     /// finished](Self::is_finished).
-    pub fn found(self) -> impl Iterator<Item = Found> {
-        self.keys.into_iter().map(OneKey::found)
+    pub fn into_results(self) -> impl Iterator<Item = KeyResult> {
+        self.keys.into_iter().map(KeyState::into_result)
     }
 
-    fn waits_for(&mut self, asks: &Asks) {
-        for (uid, places) in asks {
-            *self.waiting.entry(*uid).or_default() += places.len();
+    fn add_outstanding(&mut self, requests: &KeyRequests) {
+        for (uid, indexes) in requests {
+            *self.waiting.entry(*uid).or_default() += indexes.len();
         }
     }
 
-    fn waits_no_more(&mut self, from: Uid, keys: usize) {
+    fn remove_outstanding(&mut self, from: Uid, keys: usize) {
         self.waiting.entry(from).and_modify(|waiting| *waiting -= keys);
         self.waiting.retain(|_, waiting| *waiting > 0);
     }
 }
 
-impl OneKey {
-    fn ask_next(&mut self, place: usize, asks: &mut Asks) {
-        if let Some(next) = self.readers.order.get(self.asked) {
-            asks.entry(*next).or_default().push(place);
-            (self.asked, self.waiting) = (self.asked + 1, self.waiting + 1);
+impl KeyState {
+    fn query_next(&mut self, index: usize, requests: &mut KeyRequests) {
+        if let Some(next) = self.readers.order.get(self.queried) {
+            requests.entry(*next).or_default().push(index);
+            (self.queried, self.waiting) = (self.queried + 1, self.waiting + 1);
         }
     }
 
-    fn is_over(&self) -> bool {
-        let (there, needed) = (self.copies.len(), self.readers.needed);
-        self.is_for_later || there == needed || there + self.waiting < needed
+    fn is_finished(&self) -> bool {
+        let (received, needed) = (self.copies.len(), self.readers.needed);
+        self.is_deferred || received == needed || received + self.waiting < needed
     }
 
-    fn found(mut self) -> Found {
+    fn into_result(mut self) -> KeyResult {
         let is_enough = self.copies.len() == self.readers.needed;
         let held_by = self.copies.len();
         match self.copies.pop() {
             Some(one) if is_enough && self.copies.iter().all(|it| it.agrees_with(&one)) => {
-                Found::Same(one, held_by)
+                KeyResult::Agreed(one, held_by)
             }
-            _ if self.is_for_later => Found::Later,
-            _ => Found::Alone,
+            _ if self.is_deferred => KeyResult::Deferred,
+            _ => KeyResult::NeedsSingleGet,
         }
     }
 }
@@ -161,61 +161,73 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn of(order: [Uid; 3]) -> Readers {
-        Readers { order: order.to_vec(), needed: 2 }
+    fn readers_in_order(order: [Uid; 3]) -> BatchReaders {
+        BatchReaders { order: order.to_vec(), needed: 2 }
     }
 
-    fn asks<const N: usize>(asks: [(Uid, &[usize]); N]) -> Asks {
-        asks.into_iter().map(|(uid, places)| (uid, places.to_vec())).collect()
+    fn key_requests<const N: usize>(requests: [(Uid, &[usize]); N]) -> KeyRequests {
+        requests.into_iter().map(|(uid, indexes)| (uid, indexes.to_vec())).collect()
     }
 
     fn copy(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
-        Object::from_parts(Clock::of_dots([dot]), [])
+        Object::from_parts(Clock::from_dots([dot]), [])
     }
 
     #[test]
-    fn another_replica_is_asked_for_what_a_silent_one_was_to_tell_and_for_nothing_else() {
-        let (mut many, first) = ReadMany::start([of([A, B, C]), of([A, C, B]), of([A, B, C])]);
-        assert_eq!(first, asks([(A, &[0, 1, 2]), (B, &[0, 2]), (C, &[1])]));
+    fn hedge_requests_only_the_keys_of_the_slow_replica() {
+        let (mut many, first) = ReadMany::start([
+            readers_in_order([A, B, C]),
+            readers_in_order([A, C, B]),
+            readers_in_order([A, B, C]),
+        ]);
+        assert_eq!(first, key_requests([(A, &[0, 1, 2]), (B, &[0, 2]), (C, &[1])]));
         many.reply(A, &[0, 1, 2], vec![copy(1), copy(2), copy(3)]);
         many.reply(C, &[1], vec![copy(2)]);
-        assert!(!many.is_over() && many.waiting().eq([&B]));
-        assert_eq!(many.hedge(), asks([(C, &[0, 2])]));
-        assert_eq!(many.hedge(), Asks::new(), "no replicas should be left to query");
+        assert!(!many.is_finished() && many.waiting().eq([&B]));
+        assert_eq!(many.hedge(), key_requests([(C, &[0, 2])]));
+        assert_eq!(many.hedge(), KeyRequests::new(), "no replicas should be left to query");
         many.reply(C, &[0, 2], vec![copy(1), copy(3)]);
-        assert!(many.is_over());
-        let same = [1, 2, 3].map(|write| Found::Same(copy(write), 2));
-        assert_eq!(many.found().collect::<Vec<_>>(), same);
+        assert!(many.is_finished());
+        let same = [1, 2, 3].map(|write| KeyResult::Agreed(copy(write), 2));
+        assert_eq!(many.into_results().collect::<Vec<_>>(), same);
     }
 
     #[test]
-    fn where_copies_differ_or_too_few_tell_a_key_is_read_by_itself() {
-        let (mut many, _) = ReadMany::start([of([A, B, C]), of([A, C, B])]);
+    fn divergence_or_missing_responses_require_a_single_get() {
+        let (mut many, _) =
+            ReadMany::start([readers_in_order([A, B, C]), readers_in_order([A, C, B])]);
         many.reply(A, &[0, 1], vec![copy(1), copy(1)]);
         many.reply(B, &[0], vec![copy(2)]);
         many.fail(C, &[1]);
-        assert!(many.is_over());
-        assert_eq!(many.found().collect::<Vec<_>>(), [Found::Alone, Found::Alone]);
+        assert!(many.is_finished());
+        assert_eq!(
+            many.into_results().collect::<Vec<_>>(),
+            [KeyResult::NeedsSingleGet, KeyResult::NeedsSingleGet]
+        );
     }
 
     #[test]
-    fn what_a_replica_could_not_tell_at_once_is_for_later() {
-        let (mut many, _) = ReadMany::start([of([A, B, C]), of([A, B, C])]);
+    fn keys_after_a_truncated_response_are_deferred() {
+        let (mut many, _) =
+            ReadMany::start([readers_in_order([A, B, C]), readers_in_order([A, B, C])]);
         many.reply(A, &[0, 1], vec![copy(1)]);
         many.reply(B, &[0, 1], vec![copy(1), copy(2)]);
-        assert!(many.is_over());
-        assert_eq!(many.found().collect::<Vec<_>>(), [Found::Same(copy(1), 2), Found::Later]);
+        assert!(many.is_finished());
+        assert_eq!(
+            many.into_results().collect::<Vec<_>>(),
+            [KeyResult::Agreed(copy(1), 2), KeyResult::Deferred]
+        );
     }
 
     #[test]
-    fn a_replica_that_fails_is_not_missed_once_another_was_asked() {
-        let (mut many, _) = ReadMany::start([of([A, B, C])]);
+    fn hedged_request_compensates_for_a_failed_replica() {
+        let (mut many, _) = ReadMany::start([readers_in_order([A, B, C])]);
         many.reply(A, &[0], vec![copy(1)]);
         many.hedge();
         many.fail(B, &[0]);
-        assert!(!many.is_over());
+        assert!(!many.is_finished());
         many.reply(C, &[0], vec![copy(1)]);
-        assert_eq!(many.found().collect::<Vec<_>>(), [Found::Same(copy(1), 2)]);
+        assert_eq!(many.into_results().collect::<Vec<_>>(), [KeyResult::Agreed(copy(1), 2)]);
     }
 }

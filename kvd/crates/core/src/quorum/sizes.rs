@@ -24,13 +24,13 @@ impl Quorum {
     pub fn new(
         n: u8,
         name: &'static str,
-        asked: Option<u32>,
-        usual: u8,
+        requested: Option<u32>,
+        default: u8,
     ) -> Result<Self, QuorumError> {
-        let asked = asked.unwrap_or(u32::from(usual));
-        match u8::try_from(asked) {
+        let requested = requested.unwrap_or(u32::from(default));
+        match u8::try_from(requested) {
             Ok(needed) if (1..=n).contains(&needed) => Ok(Self { n, needed }),
-            _ => Err(QuorumError { name, asked, n }),
+            _ => Err(QuorumError { name, asked: requested, n }),
         }
     }
 }
@@ -40,8 +40,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_lies_between_one_and_n() {
-        let of = |asked| Quorum::new(3, "W", asked, 2).map(|q| q.needed);
+    fn quorum_must_be_between_one_and_n() {
+        let of = |requested| Quorum::new(3, "W", requested, 2).map(|q| q.needed);
         assert_eq!((of(None), of(Some(1)), of(Some(3))), (Ok(2), Ok(1), Ok(3)));
         assert_eq!(of(Some(4)).unwrap_err().to_string(), "W=4 is not between 1 and N=3");
         assert!(of(Some(0)).is_err() && of(Some(256 + 2)).is_err());

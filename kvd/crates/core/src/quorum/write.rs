@@ -30,7 +30,7 @@ pub struct WriteSpec {
     /// The coordinating node, which stores the first copy on its own disk.
     pub coordinator: Uid,
     /// The primary replicas of all sets. They include the coordinator unless all of them are down.
-    pub homes: Vec<Uid>,
+    pub primaries: Vec<Uid>,
     /// The primaries that are believed to be down. The write is not sent to them.
     pub down: BTreeSet<Uid>,
     /// The available fallbacks, in order of preference. Unused in a strict keyspace.
@@ -40,8 +40,12 @@ pub struct WriteSpec {
 impl WriteSpec {
     /// Returns the primary for which the coordinator stores a hint if it is not a primary itself.
     /// That is always the first primary.
-    pub fn stands_in_for(&self) -> Option<Uid> {
-        if self.homes.contains(&self.coordinator) { None } else { self.homes.first().copied() }
+    pub fn fallback_for(&self) -> Option<Uid> {
+        if self.primaries.contains(&self.coordinator) {
+            None
+        } else {
+            self.primaries.first().copied()
+        }
     }
 }
 
@@ -56,12 +60,12 @@ pub enum WriteStep {
         /// The fallback that stores the hint.
         to: Uid,
         /// The replica that is down.
-        home: Uid,
+        primary: Uid,
     },
     /// Store a hint for this primary on the coordinator.
-    KeepHint(Uid),
+    StoreHint(Uid),
     /// Respond to the client, because W nodes have persisted the write.
-    Answer,
+    Respond,
     /// Report that W cannot be met. The outcome is unknown, because the write was already sent.
     Fail,
 }
@@ -94,14 +98,16 @@ impl Write {
     /// soon as the object is built, without waiting for the local sync.
     pub fn start(spec: WriteSpec) -> Result<(Self, Vec<WriteStep>), TooFewUp> {
         assert!(!spec.down.contains(&spec.coordinator), "the coordinator must be up");
-        let homes_up = spec.homes.iter().filter(|home| !spec.down.contains(home)).count();
-        let is_home = spec.homes.contains(&spec.coordinator);
-        assert!(is_home || homes_up == 0, "a primary must coordinate if any is up");
+        let primaries_up =
+            spec.primaries.iter().filter(|primary| !spec.down.contains(primary)).count();
+        let is_primary = spec.primaries.contains(&spec.coordinator);
+        assert!(is_primary || primaries_up == 0, "a primary must coordinate if any is up");
         for set in &spec.sets {
-            let homes_up = set.members.iter().filter(|home| !spec.down.contains(home)).count();
+            let primaries_up =
+                set.members.iter().filter(|primary| !spec.down.contains(primary)).count();
             let up = match spec.mode {
-                Mode::Strict => homes_up,
-                Mode::Sloppy => homes_up + spec.fallbacks.len() + usize::from(!is_home),
+                Mode::Strict => primaries_up,
+                Mode::Sloppy => primaries_up + spec.fallbacks.len() + usize::from(!is_primary),
             };
             if up < usize::from(set.needed) {
                 return Err(TooFewUp { up, needed: set.needed });
@@ -115,19 +121,19 @@ impl Write {
             ended: false,
             spec,
         };
-        let steps = write.first_sends();
+        let steps = write.initial_steps();
         Ok((write, steps))
     }
 
     /// Returns the primary for which the coordinator acts as a fallback, if it is not a primary
     /// itself.
-    pub fn stands_in_for(&self) -> Option<Uid> {
-        self.spec.stands_in_for()
+    pub fn fallback_for(&self) -> Option<Uid> {
+        self.spec.fallback_for()
     }
 
     /// Returns whether a fallback may store the write. The coordinator itself may be that fallback.
     pub fn may_use_fallbacks(&self) -> bool {
-        self.stands_in_for().is_some()
+        self.fallback_for().is_some()
             || (self.spec.mode == Mode::Sloppy && !self.spec.fallbacks.is_empty())
     }
 
@@ -136,25 +142,25 @@ impl Write {
         match self.waiting.remove(&from) {
             None => return Vec::new(),
             Some(None) => drop(self.acked.insert(from)),
-            Some(Some(home)) => drop(self.hinted.insert(from, home)),
+            Some(Some(primary)) => drop(self.hinted.insert(from, primary)),
         }
-        if self.is_met() { self.end(WriteStep::Answer) } else { Vec::new() }
+        if self.is_quorum_met() { self.end(WriteStep::Respond) } else { Vec::new() }
     }
 
     /// Returns whether every replica set has reached its write quorum.
-    fn is_met(&self) -> bool {
+    fn is_quorum_met(&self) -> bool {
         self.spec.sets.iter().all(|set| self.count(set, false) >= usize::from(set.needed))
     }
 
     /// Counts the members of a set that have acknowledged, directly or through a fallback. With
     /// `include_pending`, outstanding requests count too.
-    fn count(&self, set: &WriteSet, hoping: bool) -> usize {
-        let has = |home: &&Uid| {
+    fn count(&self, set: &WriteSet, include_pending: bool) -> usize {
+        let has = |primary: &&Uid| {
             let waiting =
-                || self.waiting.iter().any(|(to, hint)| hint.as_ref().unwrap_or(to) == *home);
-            self.acked.contains(home)
-                || self.hinted.values().any(|hinted| hinted == *home)
-                || (hoping && waiting())
+                || self.waiting.iter().any(|(to, hint)| hint.as_ref().unwrap_or(to) == *primary);
+            self.acked.contains(primary)
+                || self.hinted.values().any(|hinted| hinted == *primary)
+                || (include_pending && waiting())
         };
         set.members.iter().filter(has).count()
     }
@@ -164,19 +170,19 @@ impl Write {
         let Some(hint) = self.waiting.remove(&from) else {
             return Vec::new();
         };
-        let home = hint.unwrap_or(from);
+        let primary = hint.unwrap_or(from);
         // If the coordinator's own disk rejected the write, it cannot store a hint either.
         let mut steps = if from == self.spec.coordinator && hint.is_none() {
             Vec::new()
         } else {
-            self.stand_in(home)
+            self.assign_fallback(primary)
         };
-        steps.extend(self.fail_if_hopeless());
+        steps.extend(self.fail_if_quorum_unreachable());
         steps
     }
 
     /// Fails the write if some replica set can no longer reach its quorum.
-    fn fail_if_hopeless(&mut self) -> Vec<WriteStep> {
+    fn fail_if_quorum_unreachable(&mut self) -> Vec<WriteStep> {
         let possible = |set: &WriteSet| self.count(set, true) >= usize::from(set.needed);
         if self.spec.sets.iter().all(possible) { Vec::new() } else { self.end(WriteStep::Fail) }
     }
@@ -184,15 +190,15 @@ impl Write {
     /// Records that a primary believed to be down is up, and sends it the object. It can then make
     /// up for a replica that has failed since, so a failed write resumes if its acknowledgement
     /// could complete the quorum.
-    pub fn is_back(&mut self, home: Uid) -> Vec<WriteStep> {
-        if !self.spec.down.remove(&home) || self.waiting.contains_key(&home) {
+    pub fn mark_up(&mut self, primary: Uid) -> Vec<WriteStep> {
+        if !self.spec.down.remove(&primary) || self.waiting.contains_key(&primary) {
             return Vec::new();
         }
-        self.waiting.insert(home, None);
-        let mut steps = vec![WriteStep::Send(home)];
-        if !self.is_met() {
+        self.waiting.insert(primary, None);
+        let mut steps = vec![WriteStep::Send(primary)];
+        if !self.is_quorum_met() {
             self.ended = false;
-            steps.extend(self.fail_if_hopeless());
+            steps.extend(self.fail_if_quorum_unreachable());
         }
         steps
     }
@@ -203,7 +209,7 @@ impl Write {
         let mut steps = self.end(WriteStep::Fail);
         let waiting = std::mem::take(&mut self.waiting);
         let silent = waiting.into_iter().filter(|(node, _)| *node != self.spec.coordinator);
-        steps.extend(silent.map(|(node, hint)| WriteStep::KeepHint(hint.unwrap_or(node))));
+        steps.extend(silent.map(|(node, hint)| WriteStep::StoreHint(hint.unwrap_or(node))));
         steps
     }
 
@@ -218,36 +224,36 @@ impl Write {
     }
 
     /// Returns whether the write has ended and has no outstanding acknowledgements.
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.ended && self.waiting.is_empty()
     }
 
-    fn first_sends(&mut self) -> Vec<WriteStep> {
+    fn initial_steps(&mut self) -> Vec<WriteStep> {
         let mut steps = Vec::new();
-        let stands_in_for = self.spec.stands_in_for();
-        self.waiting.insert(self.spec.coordinator, stands_in_for);
-        for home in self.spec.homes.clone() {
-            if Some(home) == stands_in_for {
+        let fallback_for = self.spec.fallback_for();
+        self.waiting.insert(self.spec.coordinator, fallback_for);
+        for primary in self.spec.primaries.clone() {
+            if Some(primary) == fallback_for {
                 // the coordinator stores the hint for this primary
-            } else if self.spec.down.contains(&home) {
-                steps.extend(self.stand_in(home));
-            } else if home != self.spec.coordinator {
-                self.waiting.insert(home, None);
-                steps.push(WriteStep::Send(home));
+            } else if self.spec.down.contains(&primary) {
+                steps.extend(self.assign_fallback(primary));
+            } else if primary != self.spec.coordinator {
+                self.waiting.insert(primary, None);
+                steps.push(WriteStep::Send(primary));
             }
         }
         steps
     }
 
-    fn stand_in(&mut self, home: Uid) -> Vec<WriteStep> {
+    fn assign_fallback(&mut self, primary: Uid) -> Vec<WriteStep> {
         let next = self.spec.fallbacks.get(self.fallbacks_used);
         let next = next.filter(|_| self.spec.mode == Mode::Sloppy);
         let Some(&to) = next else {
-            return vec![WriteStep::KeepHint(home)];
+            return vec![WriteStep::StoreHint(primary)];
         };
         self.fallbacks_used += 1;
-        self.waiting.insert(to, Some(home));
-        vec![WriteStep::SendHinted { to, home }]
+        self.waiting.insert(to, Some(primary));
+        vec![WriteStep::SendHinted { to, primary }]
     }
 
     fn end(&mut self, step: WriteStep) -> Vec<WriteStep> {
@@ -270,128 +276,128 @@ mod tests {
             sets: vec![WriteSet { members: vec![A, B, C], needed: w }],
             mode,
             coordinator: A,
-            homes: vec![A, B, C],
+            primaries: vec![A, B, C],
             down: down.iter().copied().collect(),
             fallbacks: fallbacks.to_vec(),
         }
     }
 
     #[test]
-    fn every_replica_is_sent_the_object_and_w_acks_answer() {
+    fn write_goes_to_every_replica_and_responds_after_w_acks() {
         let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C)]);
         assert_eq!(write.ack(C), []);
         assert_eq!(write.ack(C), [], "a duplicate acknowledgement should not count");
-        assert_eq!(write.ack(A), [WriteStep::Answer]);
-        assert!(!write.is_over(), "the third replica should still be outstanding");
+        assert_eq!(write.ack(A), [WriteStep::Respond]);
+        assert!(!write.is_finished(), "the third replica should still be outstanding");
         assert_eq!(write.ack(B), []);
-        assert!(write.is_over());
+        assert!(write.is_finished());
     }
 
     #[test]
-    fn strict_with_too_few_up_is_refused_before_anything_is_sent() {
+    fn strict_write_with_too_few_replicas_is_rejected_before_sending() {
         let refused = Write::start(spec(2, Mode::Strict, &[B, C], &[F])).unwrap_err();
         assert_eq!(refused, TooFewUp { up: 1, needed: 2 });
     }
 
     #[test]
-    fn sloppy_sends_to_a_fallback_in_place_of_a_home_that_is_down() {
+    fn sloppy_write_uses_a_fallback_for_a_down_primary() {
         let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[B, C], &[F])).unwrap();
         // There is only one fallback, so the coordinator stores the hint for the other primary.
-        assert_eq!(steps, [WriteStep::SendHinted { to: F, home: B }, WriteStep::KeepHint(C)]);
+        assert_eq!(steps, [WriteStep::SendHinted { to: F, primary: B }, WriteStep::StoreHint(C)]);
         write.ack(A);
-        assert_eq!(write.ack(F), [WriteStep::Answer]);
+        assert_eq!(write.ack(F), [WriteStep::Respond]);
         assert!(write.hinted().contains_key(&F));
     }
 
     #[test]
-    fn sloppy_turns_to_a_fallback_when_a_home_fails() {
+    fn sloppy_write_uses_a_fallback_when_a_primary_fails() {
         let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::SendHinted { to: F, home: B }]);
-        assert_eq!(write.fail(F), [WriteStep::KeepHint(B), WriteStep::Fail]);
+        assert_eq!(write.fail(B), [WriteStep::SendHinted { to: F, primary: B }]);
+        assert_eq!(write.fail(F), [WriteStep::StoreHint(B), WriteStep::Fail]);
     }
 
     #[test]
-    fn strict_never_turns_to_a_fallback() {
+    fn strict_write_never_uses_a_fallback() {
         let (mut write, _) = Write::start(spec(3, Mode::Strict, &[], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::KeepHint(B), WriteStep::Fail]);
+        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
     }
 
     #[test]
-    fn a_home_that_nobody_stands_in_for_gets_a_hint_here_that_counts_for_nothing() {
+    fn local_hint_for_a_primary_does_not_count_toward_w() {
         let (mut write, steps) = Write::start(spec(2, Mode::Strict, &[C], &[F])).unwrap();
-        assert_eq!(steps, [WriteStep::Send(B), WriteStep::KeepHint(C)]);
+        assert_eq!(steps, [WriteStep::Send(B), WriteStep::StoreHint(C)]);
         assert_eq!(write.ack(A), []);
-        assert_eq!(write.ack(B), [WriteStep::Answer]);
+        assert_eq!(write.ack(B), [WriteStep::Respond]);
         assert!(write.hinted().is_empty());
         // A primary that does not respond before the deadline also gets a hint.
         let (mut write, _) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
         write.ack(A);
-        assert_eq!(write.ack(B), [WriteStep::Answer]);
-        assert_eq!(write.expire(), [WriteStep::KeepHint(C)]);
-        assert!(write.is_over());
+        assert_eq!(write.ack(B), [WriteStep::Respond]);
+        assert_eq!(write.expire(), [WriteStep::StoreHint(C)]);
+        assert!(write.is_finished());
     }
 
     #[test]
-    fn a_home_that_is_back_makes_up_for_one_that_failed_since() {
+    fn returning_primary_compensates_for_a_failed_one() {
         let (mut write, steps) = Write::start(spec(2, Mode::Strict, &[C], &[])).unwrap();
-        assert_eq!(steps, [WriteStep::Send(B), WriteStep::KeepHint(C)]);
+        assert_eq!(steps, [WriteStep::Send(B), WriteStep::StoreHint(C)]);
         write.ack(A);
-        assert_eq!(write.fail(B), [WriteStep::KeepHint(B), WriteStep::Fail]);
-        assert_eq!(write.is_back(B), [], "B already received the write and failed");
-        assert_eq!(write.is_back(C), [WriteStep::Send(C)]);
-        assert_eq!(write.is_back(C), [], "the object should be sent only once");
-        assert_eq!(write.ack(C), [WriteStep::Answer]);
+        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        assert_eq!(write.mark_up(B), [], "B already received the write and failed");
+        assert_eq!(write.mark_up(C), [WriteStep::Send(C)]);
+        assert_eq!(write.mark_up(C), [], "the object should be sent only once");
+        assert_eq!(write.ack(C), [WriteStep::Respond]);
         // The write stays failed if the returning primary cannot complete the quorum. A primary
         // that returns after the response does not change the result.
         let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[C], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::KeepHint(B), WriteStep::Fail]);
-        assert_eq!(write.is_back(C), [WriteStep::Send(C), WriteStep::Fail]);
+        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        assert_eq!(write.mark_up(C), [WriteStep::Send(C), WriteStep::Fail]);
         let (mut write, _) = Write::start(spec(1, Mode::Strict, &[C], &[])).unwrap();
-        assert_eq!(write.ack(A), [WriteStep::Answer]);
-        assert_eq!(write.is_back(C), [WriteStep::Send(C)]);
+        assert_eq!(write.ack(A), [WriteStep::Respond]);
+        assert_eq!(write.mark_up(C), [WriteStep::Send(C)]);
         assert_eq!(write.ack(C), []);
     }
 
     #[test]
-    fn with_no_home_up_a_fallback_coordinates_and_keeps_the_hints() {
+    fn fallback_coordinates_when_no_primary_is_up() {
         let mut spec = spec(1, Mode::Sloppy, &[A, B, C], &[F]);
         spec.coordinator = Uid(99);
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
         // The coordinator replaces the first primary, and the other fallback replaces the second.
         // The coordinator also stores a hint for the third.
-        assert_eq!(steps, [WriteStep::SendHinted { to: F, home: B }, WriteStep::KeepHint(C)]);
-        assert_eq!(write.ack(Uid(99)), [WriteStep::Answer]);
+        assert_eq!(steps, [WriteStep::SendHinted { to: F, primary: B }, WriteStep::StoreHint(C)]);
+        assert_eq!(write.ack(Uid(99)), [WriteStep::Respond]);
         assert!(write.acked().is_empty() && write.hinted().contains_key(&Uid(99)));
         spec.mode = Mode::Strict;
         assert_eq!(Write::start(spec).unwrap_err(), TooFewUp { up: 0, needed: 1 });
     }
 
     #[test]
-    fn the_coordinators_own_disk_may_fail_and_the_others_still_make_w() {
+    fn write_succeeds_despite_coordinator_disk_failure() {
         let (mut write, _) = Write::start(spec(2, Mode::Strict, &[], &[])).unwrap();
         assert_eq!(write.fail(A), []);
         write.ack(B);
-        assert_eq!(write.ack(C), [WriteStep::Answer]);
+        assert_eq!(write.ack(C), [WriteStep::Respond]);
     }
 
     #[test]
-    fn every_set_has_to_have_its_w() {
+    fn every_replica_set_must_reach_its_quorum() {
         let mut spec = spec(2, Mode::Strict, &[], &[]);
         spec.sets.push(WriteSet { members: vec![B, C, F], needed: 2 });
-        spec.homes.push(F);
+        spec.primaries.push(F);
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C), WriteStep::Send(F)]);
         assert_eq!(write.ack(A), []);
         assert_eq!(write.ack(B), [], "the second set has only one acknowledgement");
-        assert_eq!(write.ack(F), [WriteStep::Answer]);
+        assert_eq!(write.ack(F), [WriteStep::Respond]);
 
         let (mut write, _) = Write::start(spec.clone()).unwrap();
         write.ack(A);
         write.fail(B);
         assert_eq!(
             write.fail(F),
-            [WriteStep::KeepHint(F), WriteStep::Fail],
+            [WriteStep::StoreHint(F), WriteStep::Fail],
             "only one replica of the second set remains"
         );
 
@@ -402,7 +408,7 @@ mod tests {
         let (mut write, _) = Write::start(spec).unwrap();
         write.ack(Uid(10));
         assert_eq!(write.ack(A), [], "the fallback should not count in the first set");
-        assert_eq!(write.ack(C), [WriteStep::Answer]);
+        assert_eq!(write.ack(C), [WriteStep::Respond]);
     }
 
     #[test]
@@ -410,7 +416,7 @@ mod tests {
         let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[], &[])).unwrap();
         assert_eq!(
             write.expire(),
-            [WriteStep::Fail, WriteStep::KeepHint(B), WriteStep::KeepHint(C)]
+            [WriteStep::Fail, WriteStep::StoreHint(B), WriteStep::StoreHint(C)]
         );
         assert_eq!(write.expire(), []);
         assert_eq!(write.ack(B), [], "a late acknowledgement should change nothing");
@@ -420,39 +426,39 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
         #[test]
-        fn whatever_comes_in_whatever_order(
+        fn write_responds_at_most_once_for_any_event_order(
             n in 1u8..=5, w in 1u8..=5, strict in any::<bool>(),
             down in any::<u8>(), fallbacks in 0u128..4,
-            moves in prop::collection::vec((0u128..14, 0u8..3), 0..40)
+            events in prop::collection::vec((0u128..14, 0u8..3), 0..40)
         ) {
             let w = w.min(n);
-            let homes: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
-            let down = homes.iter().skip(1).filter(|uid| down >> uid.0 & 1 == 1).copied().collect();
+            let primaries: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
+            let down = primaries.iter().skip(1).filter(|uid| down >> uid.0 & 1 == 1).copied().collect();
             let mode = if strict { Mode::Strict } else { Mode::Sloppy };
             let spec = WriteSpec {
-                sets: vec![WriteSet { members: homes.clone(), needed: w }],
-                mode, coordinator: homes[0], homes: homes.clone(),
+                sets: vec![WriteSet { members: primaries.clone(), needed: w }],
+                mode, coordinator: primaries[0], primaries: primaries.clone(),
                 down, fallbacks: (10..10 + fallbacks).map(Uid).collect(),
             };
             let Ok((mut write, mut steps)) = Write::start(spec.clone()) else {
-                let up = homes.len() - spec.down.len() + if strict { 0 } else { fallbacks as usize };
+                let up = primaries.len() - spec.down.len() + if strict { 0 } else { fallbacks as usize };
                 prop_assert!(up < usize::from(w));
                 return Ok(());
             };
-            let mut sent = BTreeSet::from([homes[0]]);
+            let mut sent = BTreeSet::from([primaries[0]]);
             let mut acked = BTreeSet::new();
             let (mut ends, mut answers, mut returned) = (0, 0, 0);
-            for (node, what) in moves.into_iter().map(Some).chain([None]).map(|m| m.unwrap_or((99, 0))) {
+            for (node, what) in events.into_iter().map(Some).chain([None]).map(|m| m.unwrap_or((99, 0))) {
                 for step in std::mem::take(&mut steps) {
                     match step {
-                        WriteStep::Send(to) => prop_assert!(sent.insert(to) && homes.contains(&to)),
+                        WriteStep::Send(to) => prop_assert!(sent.insert(to) && primaries.contains(&to)),
                         WriteStep::SendHinted { to, .. } => {
                             prop_assert!(!strict && to.0 >= 10 && sent.insert(to));
                         }
-                        WriteStep::KeepHint(home) => {
-                            prop_assert!(homes.contains(&home) && home != homes[0]);
+                        WriteStep::StoreHint(primary) => {
+                            prop_assert!(primaries.contains(&primary) && primary != primaries[0]);
                         }
-                        WriteStep::Answer => {
+                        WriteStep::Respond => {
                             (ends, answers) = (ends + 1, answers + 1);
                             prop_assert!(acked.len() >= usize::from(w));
                         }
@@ -471,13 +477,13 @@ mod tests {
                         }
                         write.ack(node)
                     }
-                    _ => write.is_back(node),
+                    _ => write.mark_up(node),
                 };
                 returned += usize::from(what == 2 && !steps.is_empty());
             }
             steps.extend(write.expire());
             let of = |end| steps.iter().filter(|step| **step == end).count();
-            (ends, answers) = (ends + of(WriteStep::Answer) + of(WriteStep::Fail), answers + of(WriteStep::Answer));
+            (ends, answers) = (ends + of(WriteStep::Respond) + of(WriteStep::Fail), answers + of(WriteStep::Respond));
             prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times with {} returning primaries", ends, returned);
             prop_assert!(answers <= 1, "the client should get at most one success response");
         }

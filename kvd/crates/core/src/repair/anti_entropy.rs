@@ -15,14 +15,14 @@ pub const SPANS_MAX: usize = 4096;
 
 /// The number of differing spans that are split at once, chosen so that their parts fit in one
 /// request.
-const CUT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
+const SPLIT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
 
 /// The maximum number of divergent keys that are tracked individually.
-const UNLIKE_MAX: usize = 1024;
+const DIVERGENT_KEYS_MAX: usize = 1024;
 
 /// Returns the leaf spans of the partitions that both nodes replicate, for replication factor `n`.
 /// The spans are in ascending order without duplicates.
-pub fn shared(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
+pub fn shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
     };
@@ -33,7 +33,7 @@ pub fn shared(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let partitions = layout.partitions();
     let mut spans: Vec<Span> = (0..partitions)
         .filter(both)
-        .map(|partition| Span::of_partition(partition, partitions))
+        .map(|partition| Span::for_partition(partition, partitions))
         .collect();
     spans.dedup(); // several partitions may share one leaf
     spans
@@ -43,52 +43,53 @@ pub fn shared(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
 /// detail so that one unrepairable key, or one set of partitions that closes during the round, does
 /// not affect the result for the others.
 #[derive(Debug)]
-pub struct Unlike<Work: Ord> {
+pub struct Divergence<Work: Ord> {
     /// The keyspace and token of each divergent key.
     keys: BTreeSet<(KeyspaceId, Token)>,
     /// Whether there are more divergent keys than `keys` can hold.
-    is_full: bool,
+    has_overflowed: bool,
     /// The units of work that could not be compared at all.
-    works: BTreeSet<Work>,
+    failed_work: BTreeSet<Work>,
 }
 
-impl<Work: Ord> Default for Unlike<Work> {
+impl<Work: Ord> Default for Divergence<Work> {
     fn default() -> Self {
-        Self { keys: BTreeSet::new(), is_full: false, works: BTreeSet::new() }
+        Self { keys: BTreeSet::new(), has_overflowed: false, failed_work: BTreeSet::new() }
     }
 }
 
-impl<Work: Ord> Unlike<Work> {
+impl<Work: Ord> Divergence<Work> {
     /// Records a divergent key.
     pub fn add_key(&mut self, keyspace: KeyspaceId, token: Token) {
-        match self.keys.len() < UNLIKE_MAX {
+        match self.keys.len() < DIVERGENT_KEYS_MAX {
             true => _ = self.keys.insert((keyspace, token)),
-            false => self.is_full = true,
+            false => self.has_overflowed = true,
         }
     }
 
     /// Records a unit of work that could not be compared, so that any of its partitions may
     /// diverge.
-    pub fn add_work(&mut self, work: Work) {
-        self.works.insert(work);
+    pub fn add_failed_work(&mut self, work: Work) {
+        self.failed_work.insert(work);
     }
 
     /// Returns whether a partition, one of 2^`bits`, that was compared as part of `work` is in
     /// sync.
-    pub fn is_level(
+    pub fn is_in_sync(
         &self,
         work: &Work,
         keyspace: KeyspaceId,
         (partition, bits): (u32, u32),
     ) -> bool {
-        self.is_compared(work) && self.unlike_in(keyspace, (partition, bits)).next().is_none()
+        self.is_compared(work)
+            && self.divergent_keys_in(keyspace, (partition, bits)).next().is_none()
     }
 
     fn is_compared(&self, work: &Work) -> bool {
-        !self.is_full && !self.works.contains(work)
+        !self.has_overflowed && !self.failed_work.contains(work)
     }
 
-    fn unlike_in(
+    fn divergent_keys_in(
         &self,
         keyspace: KeyspaceId,
         (partition, bits): (u32, u32),
@@ -103,38 +104,43 @@ impl<Work: Ord> Unlike<Work> {
 #[derive(Debug)]
 pub struct Descent {
     /// The spans still to be compared, as a stack.
-    to_ask: Vec<Span>,
+    to_compare: Vec<Span>,
     /// The differing spans still to be split, as a stack.
-    to_cut: Vec<Span>,
+    to_split: Vec<Span>,
 }
 
 impl Descent {
     /// Starts a descent from these spans, which must be ascending and disjoint.
     pub fn new(mut spans: Vec<Span>) -> Self {
         spans.reverse();
-        Self { to_ask: spans, to_cut: Vec::new() }
+        Self { to_compare: spans, to_split: Vec::new() }
     }
 
     /// Returns the next spans whose hashes must be compared, in ascending order and at most
     /// [`SPANS_MAX`]. Returns an empty list when the descent is complete.
-    pub fn ask(&mut self) -> Vec<Span> {
-        let mut next = match self.to_cut.is_empty() {
+    pub fn next_spans(&mut self) -> Vec<Span> {
+        let mut next = match self.to_split.is_empty() {
             false => {
-                let cut = self.to_cut.split_off(self.to_cut.len().saturating_sub(CUT_MAX));
-                cut.into_iter().flat_map(Span::parts).collect()
+                let cut = self.to_split.split_off(self.to_split.len().saturating_sub(SPLIT_MAX));
+                cut.into_iter().flat_map(Span::split).collect()
             }
-            true => self.to_ask.split_off(self.to_ask.len().saturating_sub(SPANS_MAX)),
+            true => self.to_compare.split_off(self.to_compare.len().saturating_sub(SPANS_MAX)),
         };
         next.sort_unstable();
         next
     }
 
     /// Compares both replicas' hashes for the requested spans, and returns the leaves that differ.
-    pub fn tell(&mut self, asked: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<u32> {
-        let differing = merkle::differing(asked, ours, theirs);
+    pub fn compare_hashes(
+        &mut self,
+        requested: &[Span],
+        ours: &[u128],
+        theirs: &[u128],
+    ) -> Vec<u32> {
+        let differing = merkle::differing_spans(requested, ours, theirs);
         let (leaves, wider): (Vec<Span>, Vec<Span>) =
             differing.into_iter().partition(|span| span.is_leaf());
-        self.to_cut.extend(wider.into_iter().rev());
+        self.to_split.extend(wider.into_iter().rev());
         leaves.into_iter().map(|leaf| leaf.first).collect()
     }
 }
@@ -153,7 +159,7 @@ pub struct Run {
 }
 
 /// Divides these records into runs.
-pub fn runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
+pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
     let run = |records: &[(Bytes, Digest)]| Run {
         last: records[records.len() - 1].0.clone(),
         sum: records.iter().fold(0, |sum, (_, digest)| sum.wrapping_add(digest.0)),
@@ -163,7 +169,7 @@ pub fn runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
 
 /// A key range within a leaf, with an exclusive start and an inclusive end. `None` means the start
 /// or the end of the leaf.
-pub type Stretch = (Option<Key>, Option<Key>);
+pub type KeyRange = (Option<Key>, Option<Key>);
 
 /// Returns the key ranges of a leaf in which the peer's runs differ from our records. The runs
 /// start after `after`. If `more` is false, the last run extends to the end of the leaf.
@@ -172,7 +178,7 @@ pub fn differing_runs(
     after: Option<&Key>,
     (runs, more): (&[Run], bool),
     ours: &[(Bytes, Digest)],
-) -> Vec<Stretch> {
+) -> Vec<KeyRange> {
     let key = |bytes: &Bytes| Key::new(keyspace, bytes.clone()).ok();
     let ends: Vec<Option<Key>> = runs.iter().map(|run| key(&run.last)).collect();
     let mut sums = vec![0_u128; runs.len()];
@@ -185,7 +191,7 @@ pub fn differing_runs(
             *sum = sum.wrapping_add(digest.0);
         }
     }
-    let stretch = |(at, _): (usize, (&Run, &u128))| {
+    let key_range = |(at, _): (usize, (&Run, &u128))| {
         let start = match at.checked_sub(1) {
             Some(before) => ends[before].clone(),
             None => after.cloned(),
@@ -193,7 +199,7 @@ pub fn differing_runs(
         (start, ends[at].clone().filter(|_| more || at < last))
     };
     let differs = |(_, (run, sum)): &(usize, (&Run, &u128))| run.sum != **sum;
-    runs.iter().zip(&sums).enumerate().filter(differs).map(stretch).collect()
+    runs.iter().zip(&sums).enumerate().filter(differs).map(key_range).collect()
 }
 
 /// Returns the keys that are missing on one side or have different digests.
@@ -208,48 +214,53 @@ pub fn differing_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> V
 mod tests {
     use super::*;
     use crate::placement::layout::samples::layout;
-    use crate::repair::merkle::{LEAVES, Leaf, sums};
+    use crate::repair::merkle::{LEAVES, Leaf, span_hashes};
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_unlike_in_one_partition_is_not_in_another() {
+    fn divergence_in_one_partition_does_not_affect_another() {
         let (one, other) = (KeyspaceId(1), KeyspaceId(2));
-        let mut unlike: Unlike<u8> = Unlike::default();
-        unlike.add_key(one, Token::range(3, 8).1);
-        unlike.add_work(7);
-        assert!(!unlike.is_level(&0, one, (3, 8)) && !unlike.is_level(&0, one, (7, 9)));
-        assert!(unlike.is_level(&0, one, (6, 9)) && unlike.is_level(&0, one, (4, 8)));
-        assert!(unlike.is_level(&0, other, (3, 8)) && !unlike.is_level(&7, other, (3, 8)));
-        (0..UNLIKE_MAX as u128).for_each(|at| unlike.add_key(other, Token(at)));
-        assert!(!unlike.is_level(&0, one, (4, 8)), "after an overflow, any partition may have divergent keys");
+        let mut divergence: Divergence<u8> = Divergence::default();
+        divergence.add_key(one, Token::range(3, 8).1);
+        divergence.add_failed_work(7);
+        assert!(!divergence.is_in_sync(&0, one, (3, 8)) && !divergence.is_in_sync(&0, one, (7, 9)));
+        assert!(divergence.is_in_sync(&0, one, (6, 9)) && divergence.is_in_sync(&0, one, (4, 8)));
+        assert!(
+            divergence.is_in_sync(&0, other, (3, 8)) && !divergence.is_in_sync(&7, other, (3, 8))
+        );
+        (0..DIVERGENT_KEYS_MAX as u128).for_each(|at| divergence.add_key(other, Token(at)));
+        assert!(
+            !divergence.is_in_sync(&0, one, (4, 8)),
+            "after an overflow, any partition may have divergent keys"
+        );
     }
 
     #[test]
-    fn three_of_three_share_the_whole_ring_and_a_stranger_nothing() {
+    fn full_replicas_share_the_whole_ring_and_non_members_nothing() {
         let layout = layout(&[1, 1, 1], 1);
         let [one, other] = [0, 1].map(|at: usize| layout.members()[at].uid);
-        let spans = shared(&layout, 3, one, other);
+        let spans = shared_spans(&layout, 3, one, other);
         let leaves: u32 = spans.iter().map(|span| span.leaves).sum();
         assert_eq!(leaves, LEAVES);
         assert!(spans.is_sorted_by(|a, b| a.end() <= b.first));
-        assert_eq!(shared(&layout, 3, one, Uid(0)), []);
+        assert_eq!(shared_spans(&layout, 3, one, Uid(0)), []);
     }
 
     #[test]
-    fn what_two_of_many_share_is_where_both_are_in_the_row() {
+    fn shared_spans_are_the_partitions_that_both_nodes_replicate() {
         let layout = layout(&[1; 8], 4);
         let [one, other] = [0, 5].map(|at: usize| layout.members()[at].uid);
-        let spans = shared(&layout, 3, one, other);
+        let spans = shared_spans(&layout, 3, one, other);
         assert!(!spans.is_empty() && (spans.len() as u32) < layout.partitions());
         for partition in 0..layout.partitions() {
             let row: Vec<Uid> = layout.replicas(3, partition).map(|member| member.uid).collect();
-            let span = Span::of_partition(partition, layout.partitions());
+            let span = Span::for_partition(partition, layout.partitions());
             assert_eq!(row.contains(&one) && row.contains(&other), spans.contains(&span));
         }
     }
 
     #[test]
-    fn keys_differ_that_one_side_lacks_or_both_have_unlike() {
+    fn missing_and_changed_keys_are_reported_as_differing() {
         let list = |text: &str| -> Vec<(Bytes, Digest)> {
             let record = |word: &str| {
                 let (key, digest) = word.split_once('=').unwrap();
@@ -268,7 +279,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
         #[test]
-        fn a_descent_ends_with_exactly_the_leaves_that_differ_and_never_asks_for_too_much(
+        fn descent_finds_exactly_the_differing_leaves_within_the_span_limit(
             common in prop::collection::btree_set(0..LEAVES, 0..40),
             differ in prop::collection::btree_set(0..LEAVES, 0..40),
             dense: bool,
@@ -282,20 +293,20 @@ mod tests {
                 common.chain(differ.iter().map(|place| (*place, leaf(own)))).collect()
             };
             let (a, b) = (side(1), side(2));
-            let spans = (0..partitions).map(|p| Span::of_partition(p, partitions)).collect();
+            let spans = (0..partitions).map(|p| Span::for_partition(p, partitions)).collect();
             let mut descent = Descent::new(spans);
             let mut found = Vec::new();
             loop {
-                let asked = descent.ask();
-                if asked.is_empty() {
+                let requested = descent.next_spans();
+                if requested.is_empty() {
                     break;
                 }
-                prop_assert!(asked.len() <= SPANS_MAX);
-                prop_assert!(asked.is_sorted_by(|a, b| a.end() <= b.first));
+                prop_assert!(requested.len() <= SPANS_MAX);
+                prop_assert!(requested.is_sorted_by(|a, b| a.end() <= b.first));
                 let of = |side: &BTreeMap<u32, Leaf>| {
-                    sums(&asked, side.iter().map(|(at, leaf)| (*at, *leaf)))
+                    span_hashes(&requested, side.iter().map(|(at, leaf)| (*at, *leaf)))
                 };
-                found.extend(descent.tell(&asked, &of(&a), &of(&b)));
+                found.extend(descent.compare_hashes(&requested, &of(&a), &of(&b)));
             }
             prop_assert_eq!(found.len(), differ.len(), "each leaf should be reported once");
             prop_assert_eq!(found.into_iter().collect::<BTreeSet<u32>>(), differ);
@@ -305,17 +316,17 @@ mod tests {
     proptest! {
         /// Models records as numbers, each with its own digest.
         #[test]
-        fn a_difference_is_looked_for_in_its_run_alone(
+        fn difference_is_narrowed_to_its_run(
             common in prop::collection::btree_set(0..5_000_u32, 0..900),
             mine in prop::collection::btree_set(5_000..5_010_u32, 0..3),
             theirs in prop::collection::btree_set(0..5_000_u32, 0..3),
             page in 1..5_usize,
         ) {
-            let keyspace = KeyspaceId::marked("events", Some(b'/'), false);
+            let keyspace = KeyspaceId::with_marker("events", Some(b'/'), false);
             let record = |number: &u32| (Bytes::from(format!("g/{number:04}")), Digest(u128::from(*number) + 1));
             let ours: Vec<_> = (&common | &mine).iter().map(record).collect();
             let all: Vec<_> = (&common | &theirs).iter().map(record).collect();
-            let all = runs(&all);
+            let all = split_into_runs(&all);
             let (mut after, mut found) = (None, Vec::new());
             let mut pages = all.chunks(page).peekable();
             while let Some(runs) = pages.next() {
@@ -332,7 +343,7 @@ mod tests {
             }
             let is_found = |number: &u32| {
                 let key = Key::new(keyspace, record(number).0).unwrap();
-                let has = |(after, through): &Stretch| {
+                let has = |(after, through): &KeyRange| {
                     after.as_ref().is_none_or(|after| *after < key)
                         && through.as_ref().is_none_or(|end| key <= *end)
                 };

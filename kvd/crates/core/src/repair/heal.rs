@@ -26,92 +26,104 @@ use std::collections::BTreeSet;
 
 /// The nodes from which a corrupt copy can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Others {
+pub struct RebuildSources {
     /// The origin layout of the config under which the key is read.
-    pub under: LayoutId,
+    pub read_layout: LayoutId,
     /// The other replicas of that config. Only these count toward `needed`.
-    pub counted: Vec<Uid>,
+    pub replicas: Vec<Uid>,
     /// The number of those replicas that together hold every acknowledged write.
     pub needed: usize,
     /// Other nodes that may have a copy. During rebalancing, the only intact copy may be on a node
     /// that is about to drop it.
-    pub besides: Vec<Uid>,
+    pub extra_nodes: Vec<Uid>,
 }
 
-impl Others {
+impl RebuildSources {
     /// Returns the sources for rebuilding the copy of a key on node `corrupt`, or `None` if no
     /// active layout has the keyspace.
-    pub fn of(damaged: Uid, history: &History, keyspace: KeyspaceId, token: Token) -> Option<Self> {
+    pub fn for_key(
+        corrupt: Uid,
+        history: &History,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> Option<Self> {
         let configs = history.configs(keyspace, token);
-        let parties = preference::parties(history, keyspace, token, None)?;
-        let read = configs.iter().find(|config| config.origin == parties.under)?;
-        let needed = match read.flipped {
+        let replica_sets = preference::replica_sets(history, keyspace, token, None)?;
+        let read = configs.iter().find(|config| config.origin == replica_sets.read_layout)?;
+        let needed = match read.is_readable {
             true => (read.members.len() + 1).saturating_sub(read.w.into()),
             false => usize::MAX, // the config may lack writes acknowledged under earlier ones
         };
-        let mut counted = parties.read;
-        counted.retain(|uid| *uid != damaged);
-        let is_gone = |uid: &Uid| history.head().member(*uid).is_none() && history.has_left(*uid);
-        let besides: BTreeSet<Uid> = configs
+        let mut counted = replica_sets.read;
+        counted.retain(|uid| *uid != corrupt);
+        let is_gone = |uid: &Uid| {
+            history.head().member(*uid).is_none() && history.has_acknowledged_head(*uid)
+        };
+        let extra_nodes: BTreeSet<Uid> = configs
             .iter()
             .flat_map(|config| &config.members)
             .copied()
-            .filter(|uid| *uid != damaged && !counted.contains(uid))
+            .filter(|uid| *uid != corrupt && !counted.contains(uid))
             .filter(|uid| !history.is_lost(*uid) && !is_gone(uid))
             .collect();
-        let besides = besides.into_iter().collect();
-        Some(Self { under: parties.under, counted, needed, besides })
+        let extra_nodes = extra_nodes.into_iter().collect();
+        Some(Self { read_layout: replica_sets.read_layout, replicas: counted, needed, extra_nodes })
     }
 }
 
 /// The state machine that rebuilds a corrupt copy from the copies on other nodes.
 #[derive(Debug)]
-pub struct Healing {
+pub struct Rebuild {
     needed: usize,
-    whole: usize,
-    silent: BTreeSet<Uid>,
-    joined: Object,
+    complete_copies: usize,
+    pending: BTreeSet<Uid>,
+    merged: Object,
 }
 
 /// The result of rebuilding a corrupt copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Healed {
+pub enum RebuildOutcome {
     /// The copy is complete and equal to this merged object.
-    Whole(Object),
+    Complete(Object),
     /// No node has any data for the key.
-    Lost,
+    Unrecoverable,
     /// These nodes have not responded and may have the missing writes.
-    Waits(BTreeSet<Uid>),
+    Pending(BTreeSet<Uid>),
 }
 
-impl Healing {
+impl Rebuild {
     /// Starts a rebuild from whatever remains of the local copy.
-    pub fn new(others: &Others, left: Object) -> Self {
-        let silent = others.counted.iter().chain(&others.besides).copied().collect();
-        Self { needed: others.needed, whole: 0, silent, joined: left.with_partial(false) }
+    pub fn new(sources: &RebuildSources, remaining: Object) -> Self {
+        let silent = sources.replicas.iter().chain(&sources.extra_nodes).copied().collect();
+        Self {
+            needed: sources.needed,
+            complete_copies: 0,
+            pending: silent,
+            merged: remaining.with_partial(false),
+        }
     }
 
     /// Merges another node's copy, which is empty if it is corrupt too. `counts` is whether the
     /// node is a replica of the config that is read and its copy counts toward read quorums.
-    pub fn hear(&mut self, from: Uid, copy: &Object, counts: bool) {
-        if self.silent.remove(&from) {
-            self.joined.merge(copy);
-            self.whole += usize::from(counts);
+    pub fn add_copy(&mut self, from: Uid, copy: &Object, counts: bool) {
+        if self.pending.remove(&from) {
+            self.merged.merge(copy);
+            self.complete_copies += usize::from(counts);
         }
     }
 
     /// Returns whether no further responses are needed.
-    pub fn is_enough(&self) -> bool {
-        self.whole >= self.needed || self.silent.is_empty()
+    pub fn is_done(&self) -> bool {
+        self.complete_copies >= self.needed || self.pending.is_empty()
     }
 
     /// Returns the result, given the responses received so far.
-    pub fn outcome(self) -> Healed {
+    pub fn outcome(self) -> RebuildOutcome {
         match () {
-            () if self.whole >= self.needed => Healed::Whole(self.joined),
-            () if !self.silent.is_empty() => Healed::Waits(self.silent),
-            () if self.joined.clock().is_empty() => Healed::Lost,
-            () => Healed::Whole(self.joined),
+            () if self.complete_copies >= self.needed => RebuildOutcome::Complete(self.merged),
+            () if !self.pending.is_empty() => RebuildOutcome::Pending(self.pending),
+            () if self.merged.clock().is_empty() => RebuildOutcome::Unrecoverable,
+            () => RebuildOutcome::Complete(self.merged),
         }
     }
 }
@@ -142,91 +154,99 @@ mod tests {
             request: RequestId(number.into()),
             checksum: 0,
             rank: None,
-            ends_ms: None,
+            expires_at_ms: None,
         };
-        Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+        Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 
     fn has(object: &Object, number: u64) -> bool {
         object.siblings().keys().any(|dot| dot.actor == Actor(number))
     }
 
-    fn others(counted: &[Uid], needed: usize, besides: &[Uid]) -> Others {
-        let (counted, besides) = (counted.to_vec(), besides.to_vec());
-        Others { under: LayoutId(1), counted, needed, besides }
+    fn rebuild_sources(counted: &[Uid], needed: usize, extra_nodes: &[Uid]) -> RebuildSources {
+        let (counted, extra_nodes) = (counted.to_vec(), extra_nodes.to_vec());
+        RebuildSources { read_layout: LayoutId(1), replicas: counted, needed, extra_nodes }
     }
 
     #[test]
-    fn one_stale_copy_of_three_heals_nothing() {
-        let mut healing = Healing::new(&others(&[A, B], 2, &[]), Object::damaged());
-        healing.hear(A, &write(1), true);
-        assert!(!healing.is_enough());
-        assert_eq!(healing.outcome(), Healed::Waits([B].into()));
-        let mut healing = Healing::new(&others(&[A, B], 2, &[]), Object::damaged());
-        healing.hear(A, &write(1), true);
-        healing.hear(B, &write(2), true);
-        assert!(matches!(healing.outcome(), Healed::Whole(join) if has(&join, 1) && has(&join, 2)));
+    fn one_stale_copy_is_not_enough_to_rebuild() {
+        let mut rebuild = Rebuild::new(&rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
+        rebuild.add_copy(A, &write(1), true);
+        assert!(!rebuild.is_done());
+        assert_eq!(rebuild.outcome(), RebuildOutcome::Pending([B].into()));
+        let mut rebuild = Rebuild::new(&rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
+        rebuild.add_copy(A, &write(1), true);
+        rebuild.add_copy(B, &write(2), true);
+        assert!(
+            matches!(rebuild.outcome(), RebuildOutcome::Complete(merged) if has(&merged, 1) && has(&merged, 2))
+        );
     }
 
     #[test]
-    fn where_too_few_are_whole_all_that_is_left_has_to_do() {
-        let begin = || Healing::new(&others(&[A, B], 2, &[C]), Object::damaged());
-        let mut healing = begin();
-        healing.hear(A, &write(1), true);
-        healing.hear(B, &Object::damaged(), false);
-        assert!(!healing.is_enough(), "the node that is handing off its copy may have more writes");
-        healing.hear(C, &write(2), false);
-        assert!(healing.is_enough());
-        assert!(matches!(healing.outcome(), Healed::Whole(join) if has(&join, 1) && has(&join, 2)));
+    fn all_remaining_copies_are_merged_if_too_few_are_complete() {
+        let begin = || Rebuild::new(&rebuild_sources(&[A, B], 2, &[C]), Object::corrupt());
+        let mut rebuild = begin();
+        rebuild.add_copy(A, &write(1), true);
+        rebuild.add_copy(B, &Object::corrupt(), false);
+        assert!(!rebuild.is_done(), "the node that is handing off its copy may have more writes");
+        rebuild.add_copy(C, &write(2), false);
+        assert!(rebuild.is_done());
+        assert!(
+            matches!(rebuild.outcome(), RebuildOutcome::Complete(merged) if has(&merged, 1) && has(&merged, 2))
+        );
         // No node has any data, but too few complete copies confirm that the key is absent.
-        let mut healing = begin();
-        [A, B, C].iter().for_each(|uid| healing.hear(*uid, &Object::default(), *uid == A));
-        assert_eq!(healing.outcome(), Healed::Lost);
+        let mut rebuild = begin();
+        [A, B, C].iter().for_each(|uid| rebuild.add_copy(*uid, &Object::default(), *uid == A));
+        assert_eq!(rebuild.outcome(), RebuildOutcome::Unrecoverable);
         // Enough complete copies confirm that the key is absent.
-        let mut healing = begin();
-        [A, B].iter().for_each(|uid| healing.hear(*uid, &Object::default(), true));
-        assert_eq!(healing.outcome(), Healed::Whole(Object::default()));
+        let mut rebuild = begin();
+        [A, B].iter().for_each(|uid| rebuild.add_copy(*uid, &Object::default(), true));
+        assert_eq!(rebuild.outcome(), RebuildOutcome::Complete(Object::default()));
     }
 
     #[test]
-    fn what_was_written_to_a_damaged_copy_is_part_of_the_join() {
-        let left = write(9).with_partial(true);
-        let healing = Healing::new(&others(&[], 1, &[]), left);
-        assert_eq!(healing.outcome(), Healed::Whole(write(9)), "the sole replica should keep its own writes");
+    fn writes_to_a_corrupt_copy_survive_the_rebuild() {
+        let remaining = write(9).with_partial(true);
+        let rebuild = Rebuild::new(&rebuild_sources(&[], 1, &[]), remaining);
+        assert_eq!(
+            rebuild.outcome(),
+            RebuildOutcome::Complete(write(9)),
+            "the sole replica should keep its own writes"
+        );
     }
 
     #[test]
-    fn who_is_to_give_a_copy_up_is_asked_until_it_has_left() {
+    fn leaving_node_is_a_source_until_its_handoff_completes() {
         let default = keyspace(DEFAULT_KEYSPACE, 2);
         let first = Layout::genesis("test", members(&[1, 1], 1, 0), default).unwrap();
         let [one, other] = [0, 1].map(|at: usize| first.members()[at].uid);
         let default = first.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
         let (id, token) = (default.id(), Token(7));
         let history = History::new(first);
-        let of = |history: &History| Others::of(one, history, id, token).unwrap();
+        let of = |history: &History| RebuildSources::for_key(one, history, id, token).unwrap();
         let before = of(&history);
-        assert_eq!((before.counted, before.needed), (vec![other], 3 - usize::from(default.w)));
-        assert_eq!(before.besides, []);
-        assert_eq!(Others::of(one, &history, KeyspaceId(7), token), None);
+        assert_eq!((before.replicas, before.needed), (vec![other], 3 - usize::from(default.w)));
+        assert_eq!(before.extra_nodes, []);
+        assert_eq!(RebuildSources::for_key(one, &history, KeyspaceId(7), token), None);
 
         let alone = Change::SetKeyspace(Keyspace { n: 1, r: 1, w: 1, ..default });
         let remove = Change::Remove { uid: other, lost: false };
-        let next = history.head().changed(&[alone, remove], Vec::new(), None).unwrap();
+        let next = history.head().with_changes(&[alone, remove], Vec::new(), None).unwrap();
         let mut history = history.with_child(next).unwrap();
-        let tasks = history.to_sync(one);
+        let tasks = history.sync_tasks(one);
         history = history.with_synced(one, &tasks);
         history = history.with_closed(one).unwrap();
         history = history.with_closed(other).unwrap();
         let after = of(&history);
-        assert_eq!((after.counted, after.needed, after.besides), (vec![], 1, vec![other]));
-        assert_eq!(of(&history.with_left(other)).besides, []);
+        assert_eq!((after.replicas, after.needed, after.extra_nodes), (vec![], 1, vec![other]));
+        assert_eq!(of(&history.with_handoff_complete(other)).extra_nodes, []);
     }
 
     #[derive(Clone, Debug)]
     enum Event {
         /// A write that reaches the replicas in this bit set.
         Write(u8),
-        Damage(usize),
+        Corrupt(usize),
         /// A replica tries to rebuild its copy while the replicas in the bit set are unresponsive.
         Heal(usize, u8),
         /// A strict get that starts at this replica while the replicas in the bit set are
@@ -237,7 +257,7 @@ mod tests {
     fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
             3 => any::<u8>().prop_map(Event::Write),
-            2 => (0usize..5).prop_map(Event::Damage),
+            2 => (0usize..5).prop_map(Event::Corrupt),
             2 => (0usize..5, any::<u8>(), any::<u8>()).prop_map(|(at, a, b)| Event::Heal(at, a & b)),
             3 => (0usize..5, any::<u8>(), any::<u8>()).prop_map(|(at, a, b)| Event::Get(at, a & b)),
         ]
@@ -260,14 +280,14 @@ mod tests {
             }
             let n = self.copies.len();
             let ids: Vec<Uid> = (0..n).filter(|it| *it != at).map(|it| Uid(it as u128)).collect();
-            let others = others(&ids, n + 1 - self.w, &[]);
-            let mut healing = Healing::new(&others, self.copies[at].clone());
+            let sources = rebuild_sources(&ids, n + 1 - self.w, &[]);
+            let mut rebuild = Rebuild::new(&sources, self.copies[at].clone());
             for uid in ids.iter().filter(|uid| !Self::is_in(uid.0 as usize, silent)) {
                 let copy = &self.copies[uid.0 as usize];
-                healing.hear(*uid, copy, !copy.is_partial());
+                rebuild.add_copy(*uid, copy, !copy.is_partial());
             }
-            if let Healed::Whole(join) = healing.outcome() {
-                self.copies[at] = join;
+            if let RebuildOutcome::Complete(merged) = rebuild.outcome() {
+                self.copies[at] = merged;
             }
         }
 
@@ -279,30 +299,36 @@ mod tests {
             let order = (0..n).map(|at| Uid(((first + at) % n) as u128)).collect();
             let (fallbacks, also) = (Vec::new(), Vec::new());
             let repair_first = Some(self.w as u8);
-            let spec = ReadSpec { quorum, order, fallbacks, repair_first, also };
+            let spec = ReadSpec {
+                quorum,
+                order,
+                fallbacks,
+                blocking_repair: repair_first,
+                other_sets: also,
+            };
             let (mut read, mut steps) = Read::start(spec);
             while let Some(step) = steps.pop() {
                 let next = match step {
-                    ReadStep::Answer => return Some(read.joined().clone()),
+                    ReadStep::Respond => return Some(read.merged().clone()),
                     ReadStep::Fail => return None,
-                    ReadStep::Ask(on) | ReadStep::Repair(on)
+                    ReadStep::Query(on) | ReadStep::Repair(on)
                         if Self::is_in(on.0 as usize, silent) =>
                     {
                         match step {
-                            ReadStep::Ask(_) => read.fail(on),
-                            _ => read.repair_ended(on, false),
+                            ReadStep::Query(_) => read.fail(on),
+                            _ => read.record_repair(on, false),
                         }
                     }
-                    ReadStep::Ask(on) => {
+                    ReadStep::Query(on) => {
                         self.heal(on.0 as usize, silent);
                         match self.copies[on.0 as usize].clone() {
-                            copy if copy.is_partial() => read.damaged(on),
+                            copy if copy.is_partial() => read.reply_corrupt(on),
                             copy => read.reply(on, copy),
                         }
                     }
                     ReadStep::Repair(on) => {
-                        self.copies[on.0 as usize].merge(read.joined());
-                        read.repair_ended(on, true)
+                        self.copies[on.0 as usize].merge(read.merged());
+                        read.record_repair(on, true)
                     }
                 };
                 steps.extend(next);
@@ -317,7 +343,7 @@ mod tests {
         /// Every get with R + W > N returns every acknowledged write that still has a readable
         /// copy.
         #[test]
-        fn no_acknowledged_write_is_missed_whatever_is_damaged_and_healed(
+        fn no_acknowledged_write_is_missed_under_random_corruption(
             n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(event(), 0..40)
         ) {
             let w = w.min(n);
@@ -335,8 +361,8 @@ mod tests {
                         }
                     }
                     // An empty copy cannot become corrupt.
-                    Event::Damage(at) if at < n && !replicas.copies[at].clock().is_empty() => {
-                        replicas.copies[at] = Object::damaged();
+                    Event::Corrupt(at) if at < n && !replicas.copies[at].clock().is_empty() => {
+                        replicas.copies[at] = Object::corrupt();
                     }
                     Event::Heal(at, silent) if at < n => replicas.heal(at, silent),
                     Event::Get(first, silent) => {

@@ -32,18 +32,30 @@ pub struct Digest(pub u128);
 
 impl Digest {
     /// Computes the digest of the `object` stored under `stored_key`.
-    pub fn of(stored_key: &[u8], object: &Object) -> Self {
+    pub fn from_object(stored_key: &[u8], object: &Object) -> Self {
         let siblings = object.siblings().keys();
-        Self::of_parts(stored_key, object.clock(), siblings, object.metadata(), object.is_partial())
+        Self::from_parts(
+            stored_key,
+            object.clock(),
+            siblings,
+            object.metadata(),
+            object.is_partial(),
+        )
     }
 
     /// Computes the digest from an outline, without needing the values. The result equals that for
     /// the full object.
-    pub fn of_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Self {
-        Self::of_parts(stored_key, outline.clock(), outline.dots(), outline.metadata(), is_partial)
+    pub fn from_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Self {
+        Self::from_parts(
+            stored_key,
+            outline.clock(),
+            outline.dots(),
+            outline.metadata(),
+            is_partial,
+        )
     }
 
-    fn of_parts<'a>(
+    fn from_parts<'a>(
         stored_key: &[u8],
         clock: &'a Clock,
         siblings: impl Iterator<Item = &'a Dot>,
@@ -119,7 +131,7 @@ impl Span {
 
     /// Returns the leaves of `partition` on a ring of `partitions` partitions, which must be a
     /// power of two. If there are more partitions than leaves, several partitions share a leaf.
-    pub fn of_partition(partition: u32, partitions: u32) -> Self {
+    pub fn for_partition(partition: u32, partitions: u32) -> Self {
         let first = (u64::from(partition) * u64::from(LEAVES) / u64::from(partitions)) as u32;
         Self { first, leaves: (LEAVES / partitions).max(1) }
     }
@@ -146,7 +158,7 @@ impl Span {
     }
 
     /// Splits the span into [`FAN_OUT`] parts, or into single leaves if it has fewer.
-    pub fn parts(self) -> impl Iterator<Item = Self> {
+    pub fn split(self) -> impl Iterator<Item = Self> {
         let width = self.leaves.div_ceil(FAN_OUT).max(1);
         (self.first..self.end())
             .step_by(width as usize)
@@ -166,15 +178,15 @@ impl Span {
 
 /// Computes the hashes of `spans` from the non-empty leaves. Both must be in ascending order, and
 /// the spans must not overlap.
-pub fn sums(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Vec<u128> {
+pub fn span_hashes(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Vec<u128> {
     let mut sums = vec![0_u128; spans.len()];
-    for (place, leaf) in leaves {
-        let at = spans.partition_point(|span| span.end() <= place);
+    for (index, leaf) in leaves {
+        let at = spans.partition_point(|span| span.end() <= index);
         if let Some(span) = spans.get(at)
-            && span.first <= place
+            && span.first <= index
             && !leaf.is_empty()
         {
-            sums[at] = sums[at].wrapping_add(mixed(place, leaf));
+            sums[at] = sums[at].wrapping_add(leaf_hash(index, leaf));
         }
     }
     sums
@@ -182,16 +194,16 @@ pub fn sums(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Ve
 
 /// Returns a leaf's contribution to a span hash. The index is mixed in, so that a record missing
 /// from one leaf cannot cancel out an extra record in another.
-fn mixed(place: u32, leaf: Leaf) -> u128 {
+fn leaf_hash(index: u32, leaf: Leaf) -> u128 {
     let mut hasher = SipHasher13::new();
-    hasher.write(&place.to_be_bytes());
+    hasher.write(&index.to_be_bytes());
     hasher.write(&leaf.sum.to_be_bytes());
     hasher.write(&leaf.records.to_be_bytes());
     hasher.finish128().as_u128()
 }
 
 /// Returns the spans whose hashes differ.
-pub fn differing(spans: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<Span> {
+pub fn differing_spans(spans: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<Span> {
     let sums = ours.iter().zip(theirs);
     spans.iter().zip(sums).filter(|(_, (a, b))| a != b).map(|(span, _)| *span).collect()
 }
@@ -207,7 +219,7 @@ mod tests {
     fn digest(key: &str, write: u64) -> Digest {
         let mut clock = Clock::new();
         clock.advance(Dot { actor: Actor(1), counter: Counter(write) });
-        Digest::of(key.as_bytes(), &Object::from_parts(clock, []))
+        Digest::from_object(key.as_bytes(), &Object::from_parts(clock, []))
     }
 
     /// Builds leaves from records given as (leaf, key number, write).
@@ -223,21 +235,21 @@ mod tests {
     /// compared.
     fn compare(a: &BTreeMap<u32, Leaf>, b: &BTreeMap<u32, Leaf>) -> (BTreeSet<u32>, usize) {
         let mut spans = vec![Span { first: 0, leaves: LEAVES }];
-        let (mut found, mut asked) = (BTreeSet::new(), 0);
+        let (mut found, mut compared) = (BTreeSet::new(), 0);
         while !spans.is_empty() {
-            asked += spans.len();
+            compared += spans.len();
             let of = |leaves: &BTreeMap<u32, Leaf>| {
-                sums(&spans, leaves.iter().map(|(at, leaf)| (*at, *leaf)))
+                span_hashes(&spans, leaves.iter().map(|(at, leaf)| (*at, *leaf)))
             };
-            let differ = differing(&spans, &of(a), &of(b));
+            let differ = differing_spans(&spans, &of(a), &of(b));
             found.extend(differ.iter().filter(|span| span.is_leaf()).map(|span| span.first));
-            spans = differ.into_iter().filter(|s| !s.is_leaf()).flat_map(Span::parts).collect();
+            spans = differ.into_iter().filter(|s| !s.is_leaf()).flat_map(Span::split).collect();
         }
-        (found, asked)
+        (found, compared)
     }
 
     #[test]
-    fn a_digest_tells_keys_histories_and_siblings_apart() {
+    fn digest_depends_on_key_and_clock() {
         assert_eq!(digest("k", 1), digest("k", 1));
         assert_ne!(digest("k", 1), digest("l", 1));
         assert_ne!(digest("k", 1), digest("k", 2));
@@ -246,7 +258,7 @@ mod tests {
     #[test]
     fn partitions_cover_the_leaves_and_leaves_the_ring() {
         for partitions in [1, 256, LEAVES] {
-            let spans = (0..partitions).map(|p| Span::of_partition(p, partitions));
+            let spans = (0..partitions).map(|p| Span::for_partition(p, partitions));
             let end = spans.fold(0, |end, span| {
                 assert_eq!(span.first, end);
                 span.end()
@@ -262,12 +274,12 @@ mod tests {
     }
 
     #[test]
-    fn one_record_moved_to_another_leaf_does_not_even_out() {
+    fn record_in_a_different_leaf_changes_the_span_hash() {
         let (mut here, mut there) = (Leaf::default(), Leaf::default());
         here.add(digest("k", 1));
         there.add(digest("k", 1));
         let all = [Span { first: 0, leaves: LEAVES }];
-        assert_ne!(sums(&all, [(3, here)]), sums(&all, [(4, there)]));
+        assert_ne!(span_hashes(&all, [(3, here)]), span_hashes(&all, [(4, there)]));
     }
 
     proptest! {
@@ -281,9 +293,9 @@ mod tests {
             let b = leaves(&(&common | &theirs));
             let expected: BTreeSet<u32> =
                 mine.iter().chain(&theirs).map(|(leaf, ..)| *leaf).collect();
-            let (found, asked) = compare(&a, &b);
+            let (found, compared) = compare(&a, &b);
             // Each differing leaf costs four levels of at most 32 parts.
-            prop_assert!(asked <= 1 + expected.len() * 4 * FAN_OUT as usize);
+            prop_assert!(compared <= 1 + expected.len() * 4 * FAN_OUT as usize);
             prop_assert_eq!(found, expected);
         }
 

@@ -13,7 +13,7 @@ use crate::key::Key;
 use crate::version::hlc::Counter;
 use crate::version::object::encoding::{get_clock, put_clock};
 use crate::version::object::metadata::{get_position, put_position};
-use crate::version::object::{DecodeError, OlderParts, Seen, SeenCounter};
+use crate::version::object::{CausalContext, CounterContext, DecodeError, OlderParts};
 use crate::version::vector::{Actor, Clock};
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip128::{Hasher128, SipHasher24};
@@ -29,7 +29,7 @@ pub const CONTEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// Creates and verifies the causal contexts of one cluster.
 #[derive(Clone)]
-pub struct Sealer {
+pub struct ContextSealer {
     cluster: ClusterId,
     secret: [u8; 16],
 }
@@ -44,12 +44,14 @@ pub enum ContextError {
     #[error("the context belongs to another {0}")]
     Mismatch(&'static str),
     /// The context was issued by a newer release of kvd.
-    #[error("unsupported context version {0}: this build supports versions {VERSION_PLAIN} to \
-         {VERSION}")]
+    #[error(
+        "unsupported context version {0}: this build supports versions {VERSION_PLAIN} to \
+         {VERSION}"
+    )]
     UnknownVersion(u8),
 }
 
-impl Sealer {
+impl ContextSealer {
     /// Creates a sealer for `cluster` with the cluster's secret.
     pub fn new(cluster: ClusterId, secret: [u8; 16]) -> Self {
         Self { cluster, secret }
@@ -61,14 +63,14 @@ impl Sealer {
     }
 
     /// Returns the sealed form of `seen`, or empty bytes if it covers nothing.
-    pub fn seal_seen(&self, key: &Key, seen: &Seen) -> Bytes {
+    pub fn seal_context(&self, key: &Key, seen: &CausalContext) -> Bytes {
         match seen.is_empty() {
             true => Bytes::new(),
             false => self.seal_parts(key, &seen.clock, seen.counter.as_ref()).into(),
         }
     }
 
-    fn seal_parts(&self, key: &Key, clock: &Clock, counter: Option<&SeenCounter>) -> Vec<u8> {
+    fn seal_parts(&self, key: &Key, clock: &Clock, counter: Option<&CounterContext>) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 8 + 16 * clock.upto().len() + SEAL_BYTES);
         out.put_u8(if counter.is_some() { VERSION } else { VERSION_PLAIN });
         out.put_u128(self.cluster.0);
@@ -82,7 +84,7 @@ impl Sealer {
 
     /// Verifies a context and returns only its clock. See [`ContextSealer::open_context`].
     pub fn open(&self, key: &Key, context: &Bytes) -> Result<Clock, ContextError> {
-        self.open_seen(key, context).map(|seen| seen.clock)
+        self.open_context(key, context).map(|seen| seen.clock)
     }
 
     /// Verifies a context for `key` and returns its contents. Empty bytes are a valid context that
@@ -91,9 +93,9 @@ impl Sealer {
     /// The timestamps in the context are not checked against the local clock. Only this cluster can
     /// seal a context, so they are genuine, and a node whose clock is behind must not reject what
     /// other nodes wrote.
-    pub fn open_seen(&self, key: &Key, context: &Bytes) -> Result<Seen, ContextError> {
+    pub fn open_context(&self, key: &Key, context: &Bytes) -> Result<CausalContext, ContextError> {
         if context.is_empty() {
-            return Ok(Seen::default());
+            return Ok(CausalContext::default());
         }
         if context.len() < HEAD_BYTES + SEAL_BYTES || context.len() > CONTEXT_BYTES_MAX {
             return Err(ContextError::Invalid);
@@ -120,7 +122,7 @@ impl Sealer {
         if !body.is_empty() {
             return Err(ContextError::Invalid);
         }
-        Ok(Seen { clock, counter })
+        Ok(CausalContext { clock, counter })
     }
 
     fn hash(&self, bytes: &[u8]) -> u128 {
@@ -130,7 +132,7 @@ impl Sealer {
     }
 }
 
-fn put_counter(out: &mut Vec<u8>, counter: &SeenCounter) {
+fn put_counter(out: &mut Vec<u8>, counter: &CounterContext) {
     out.put_u32(counter.stage);
     out.put_u64(counter.sum);
     out.put_u8(counter.positions.len() as u8);
@@ -144,7 +146,7 @@ fn put_counter(out: &mut Vec<u8>, counter: &SeenCounter) {
     }
 }
 
-fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
+fn get_counter(body: &mut Bytes) -> Result<CounterContext, DecodeError> {
     let (stage, sum) = (body.try_get_u32()?, body.try_get_u64()?);
     let positions =
         (0..body.try_get_u8()?).map(|_| Ok((Actor(body.try_get_u64()?), get_position(body)?)));
@@ -155,7 +157,7 @@ fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
             Some(OlderParts { through: Counter(body.try_get_u64()?), hash: body.try_get_u64()? })
         }
     };
-    Ok(SeenCounter { stage, sum, positions, older })
+    Ok(CounterContext { stage, sum, positions, older })
 }
 
 /// Hashes a key to bind a context to it. An unkeyed hash is sufficient, because it only has to
@@ -176,21 +178,21 @@ mod tests {
     use proptest::prelude::*;
 
     fn key(name: &str) -> Key {
-        Key::new(KeyspaceId::of("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
+        Key::new(KeyspaceId::from_name("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
     }
 
-    fn sealer() -> Sealer {
-        Sealer::new(ClusterId(1), [7; 16])
+    fn sealer() -> ContextSealer {
+        ContextSealer::new(ClusterId(1), [7; 16])
     }
 
     fn clock() -> Clock {
-        let mut clock = Clock::of_dots([Dot { actor: Actor(3), counter: Counter::at_ms(50) }]);
+        let mut clock = Clock::from_dots([Dot { actor: Actor(3), counter: Counter::at_ms(50) }]);
         clock.advance(Dot { actor: Actor(4), counter: Counter::at_ms(60) });
         clock
     }
 
     #[test]
-    fn a_context_opens_to_the_clock_it_was_made_from() {
+    fn sealed_context_round_trips() {
         let context = sealer().seal(&key("k"), &clock()).into();
         assert_eq!(sealer().open(&key("k"), &context), Ok(clock()));
         assert_eq!(sealer().open(&key("k"), &Bytes::new()), Ok(Clock::new()));
@@ -199,27 +201,27 @@ mod tests {
     #[test]
     fn a_context_is_bound_to_key_keyspace_cluster_and_secret() {
         let context: Bytes = sealer().seal(&key("k"), &clock()).into();
-        let open = |sealer: &Sealer, key: &Key| sealer.open(key, &context).unwrap_err();
-        let elsewhere = Key::new(KeyspaceId::of("other"), Bytes::from_static(b"k")).unwrap();
+        let open = |sealer: &ContextSealer, key: &Key| sealer.open(key, &context).unwrap_err();
+        let elsewhere = Key::new(KeyspaceId::from_name("other"), Bytes::from_static(b"k")).unwrap();
         let wrong_key = ContextError::Mismatch("key or keyspace");
         assert_eq!(open(&sealer(), &key("other")), wrong_key);
         assert_eq!(open(&sealer(), &elsewhere), wrong_key);
-        let other = Sealer::new(ClusterId(2), [7; 16]);
+        let other = ContextSealer::new(ClusterId(2), [7; 16]);
         assert_eq!(open(&other, &key("k")), ContextError::Mismatch("cluster"));
-        let forger = Sealer::new(ClusterId(1), [8; 16]);
+        let forger = ContextSealer::new(ClusterId(1), [8; 16]);
         assert_eq!(open(&forger, &key("k")), ContextError::Invalid);
     }
 
     #[test]
-    fn a_context_made_by_a_node_whose_clock_is_years_ahead_opens() {
-        let ahead = Clock::of_dots([Dot { actor: Actor(1), counter: Counter::at_ms(1 << 45) }]);
+    fn context_from_a_clock_far_ahead_is_accepted() {
+        let ahead = Clock::from_dots([Dot { actor: Actor(1), counter: Counter::at_ms(1 << 45) }]);
         let context = sealer().seal(&key("k"), &ahead).into();
         assert_eq!(sealer().open(&key("k"), &context), Ok(ahead));
     }
 
     proptest! {
         #[test]
-        fn any_change_is_noticed(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn any_bit_flip_in_a_context_is_detected(at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let mut context = sealer().seal(&key("k"), &clock());
             let at = at.index(context.len());
             context[at] ^= 1 << bit;
@@ -227,7 +229,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_are_an_error_and_never_a_panic(bytes in prop::collection::vec(any::<u8>(), 1..300)) {
+        fn random_bytes_are_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 1..300)) {
             prop_assert!(sealer().open(&key("k"), &bytes.into()).is_err());
         }
     }

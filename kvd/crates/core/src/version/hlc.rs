@@ -67,7 +67,7 @@ impl HybridClock {
     /// `seen` is ignored if it is too far ahead. That affects only the time displayed for a write,
     /// because writes supersede each other by context and a counter is compared only with those of
     /// the same node.
-    pub fn mint(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
+    pub fn next_counter(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
         let followed = !seen.is_too_far_ahead(now_ms.max(self.last.ms()));
         let floor = if followed { self.last.max(seen) } else { self.last }.0 + 1;
         let counter = Counter(Counter::at_ms(now_ms).0.max(floor));
@@ -87,7 +87,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counters_grow_whatever_the_wall_clock_does(
+        fn counters_increase_regardless_of_the_wall_clock(
             readings in prop::collection::vec((0u64..1 << 47, 0u64..1 << 62), 1..200),
             restarts in prop::collection::vec(any::<bool>(), 200),
         ) {
@@ -99,7 +99,7 @@ mod tests {
                     clock = HybridClock::resume(persisted);
                 }
                 let seen = Counter(seen % (last.0 + 1000));
-                let (counter, ceiling) = clock.mint(now, seen);
+                let (counter, ceiling) = clock.next_counter(now, seen);
                 persisted = ceiling.unwrap_or(persisted);
                 prop_assert!(counter > last);
                 prop_assert!(counter > seen || seen.is_too_far_ahead(now.max(last.ms())));
@@ -110,25 +110,29 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_far_ahead_somewhere_is_not_followed() {
+    fn remote_clock_far_ahead_is_ignored() {
         let mut clock = HybridClock::resume(Counter::default());
         let now = 1_700_000_000_000;
-        let (first, _) = clock.mint(now, Counter::at_ms(now + DRIFT_MS_MAX));
-        assert_eq!(first.ms(), now + DRIFT_MS_MAX, "a counter within the drift limit should be followed");
+        let (first, _) = clock.next_counter(now, Counter::at_ms(now + DRIFT_MS_MAX));
+        assert_eq!(
+            first.ms(),
+            now + DRIFT_MS_MAX,
+            "a counter within the drift limit should be followed"
+        );
         for far in [Counter::at_ms(now + 3 * DRIFT_MS_MAX), Counter(u64::MAX)] {
-            let (second, _) = clock.mint(now, far);
+            let (second, _) = clock.next_counter(now, far);
             assert_eq!(second.ms(), first.ms());
         }
         // If the local wall clock is set back, drift is measured from the last generated counter
         // instead.
-        let (third, _) = clock.mint(0, Counter::at_ms(first.ms() + DRIFT_MS_MAX));
+        let (third, _) = clock.next_counter(0, Counter::at_ms(first.ms() + DRIFT_MS_MAX));
         assert_eq!(third.ms(), first.ms() + DRIFT_MS_MAX);
     }
 
     #[test]
-    fn a_counter_tells_its_millisecond() {
+    fn counter_contains_its_wall_clock_time() {
         let (counter, _) =
-            HybridClock::resume(Counter::default()).mint(1_700_000_000_000, Counter(0));
+            HybridClock::resume(Counter::default()).next_counter(1_700_000_000_000, Counter(0));
         assert_eq!(counter.ms(), 1_700_000_000_000);
         assert!(!counter.is_too_far_ahead(1_700_000_000_000 - DRIFT_MS_MAX));
         assert!(counter.is_too_far_ahead(1_699_999_999_999 - DRIFT_MS_MAX));

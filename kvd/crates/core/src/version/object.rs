@@ -8,32 +8,34 @@
 //! covers its dot.
 
 mod add;
+mod causal_context;
 mod counter;
 pub(crate) mod encoding;
 mod lww;
 pub(crate) mod metadata;
 mod outline;
 mod retire;
-mod seen;
 #[cfg(test)]
 mod tests;
 mod touch;
 mod view;
 mod write;
 
-pub use add::Additions;
-pub use counter::Position;
+pub use add::RecentIncrements;
+pub use causal_context::{
+    CONTEXT_ENTRIES_MAX, CONTEXT_PARTS_MAX, CausalContext, ContextScope, CounterContext, OlderParts,
+};
+pub use counter::ShardPosition;
 pub use encoding::DecodeError;
 pub use lww::Rank;
 pub use metadata::Metadata;
 pub use outline::Outline;
-pub use retire::RETIRE_ABOVE;
-pub use seen::{CONTEXT_ENTRIES_MAX, CONTEXT_PARTS_MAX, OlderParts, Scope, Seen, SeenCounter};
-pub use view::Visible;
-pub(crate) use view::number;
+pub use retire::RETIREMENT_THRESHOLD;
+pub use view::VisibleValue;
+pub(crate) use view::parse_integer;
 pub use write::{
-    Action, Coordinated, EXPIRED_KEPT, EXPIRED_MAX, Intent, Minter, ReadCoverage, ReplicaRead,
-    WriteRefused,
+    AppliedWrite, DotSource, EXPIRED_KEPT, EXPIRED_MAX, ReadCoverage, ReplicaRead, WriteAction,
+    WriteIntent, WriteRejection,
 };
 
 use crate::id::{Incarnation, RequestId};
@@ -64,14 +66,14 @@ pub struct Object {
     /// The encoded request history of a linearizable register; otherwise empty.
     history: Bytes,
     metadata: Metadata,
-    mine: Option<Mine>,
+    local_actor: Option<LocalActor>,
     is_partial: bool,
 }
 
 /// The actor under which this replica coordinates writes to a key. It is never copied from a peer
 /// and is invalid in any other incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mine {
+pub struct LocalActor {
     /// The incarnation in which the actor was created.
     pub incarnation: Incarnation,
     /// The actor's ID.
@@ -90,14 +92,17 @@ pub struct Record {
     /// The write's timestamp in a last-write-wins keyspace; otherwise `None`.
     pub rank: Option<Rank>,
     /// The expiry time that the value was written with, in Unix milliseconds. A touch overrides it.
-    pub ends_ms: Option<u64>,
+    pub expires_at_ms: Option<u64>,
 }
 
 impl Object {
     /// Creates an object from a clock and siblings. The clock must cover every sibling.
     pub fn from_parts(clock: Clock, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Self {
         let siblings: SmallMap<Dot, Record> = siblings.into_iter().collect();
-        assert!(siblings.keys().all(|dot| clock.covers(*dot)), "an object's clock must cover its siblings");
+        assert!(
+            siblings.keys().all(|dot| clock.covers(*dot)),
+            "an object's clock must cover its siblings"
+        );
         Self { clock, siblings, ..Self::default() }
     }
 
@@ -125,7 +130,7 @@ impl Object {
 
     /// Returns the placeholder for a corrupt copy: an empty partial object, which does not count
     /// toward read quorums.
-    pub fn damaged() -> Self {
+    pub fn corrupt() -> Self {
         Self { is_partial: true, ..Self::default() }
     }
 
@@ -154,13 +159,13 @@ impl Object {
     }
 
     /// Returns the actor under which this replica last coordinated a write.
-    pub fn mine(&self) -> Option<Mine> {
-        self.mine
+    pub fn local_actor(&self) -> Option<LocalActor> {
+        self.local_actor
     }
 
     /// Returns the object with this local actor. The local actor is never sent to other nodes.
-    pub fn with_mine(mut self, mine: Option<Mine>) -> Self {
-        self.mine = mine;
+    pub fn with_local_actor(mut self, local_actor: Option<LocalActor>) -> Self {
+        self.local_actor = local_actor;
         self
     }
 
@@ -186,7 +191,8 @@ impl Object {
         if self.is_retired_by(other) {
             self.remove_marked();
         }
-        let has_new_versions = self.take_newer(other).unwrap_or_else(|| self.merge_siblings(other));
+        let has_new_versions =
+            self.merge_ranked(other).unwrap_or_else(|| self.merge_siblings(other));
         self.metadata.merge(&other.metadata);
         self.prune_metadata();
         self.release_marked_actor();
@@ -202,7 +208,7 @@ impl Object {
                 self.siblings.insert(*dot, record.clone());
             }
         }
-        self.clock.join(&other.clock);
+        self.clock.merge(&other.clock);
         // If the clock is unchanged, siblings can only have been removed, so comparing their number
         // is sufficient.
         before != (self.clock.clone(), self.siblings.len())

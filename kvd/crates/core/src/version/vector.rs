@@ -55,7 +55,7 @@ impl Clock {
     }
 
     /// Creates a clock that covers exactly these writes.
-    pub fn of_dots(dots: impl IntoIterator<Item = Dot>) -> Self {
+    pub fn from_dots(dots: impl IntoIterator<Item = Dot>) -> Self {
         Self { upto: SmallMap::new(), dots: dots.into_iter().collect() }
     }
 
@@ -87,7 +87,7 @@ impl Clock {
     }
 
     /// Returns whether the clock consists of exactly one individual dot.
-    pub fn is_one_dot(&self) -> bool {
+    pub fn is_single_dot(&self) -> bool {
         self.upto.is_empty() && self.dots.len() == 1
     }
 
@@ -98,7 +98,7 @@ impl Clock {
     }
 
     /// Returns the greatest counter in the clock, or zero if it is empty.
-    pub fn newest(&self) -> Counter {
+    pub fn max_counter(&self) -> Counter {
         let upto = self.upto.values().copied();
         upto.chain(self.dots.iter().map(|dot| dot.counter)).max().unwrap_or_default()
     }
@@ -120,7 +120,7 @@ impl Clock {
     }
 
     /// Extends the clock to cover every write that `other` covers.
-    pub fn join(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (&actor, &counter) in &other.upto {
             let upto = self.upto.or_default(actor);
             *upto = counter.max(*upto);
@@ -171,33 +171,33 @@ mod tests {
         Dot { actor: Actor(actor), counter: Counter(counter) }
     }
 
-    fn joined(a: &Clock, b: &Clock) -> Clock {
+    fn merged(a: &Clock, b: &Clock) -> Clock {
         let mut a = a.clone();
-        a.join(b);
+        a.merge(b);
         a
     }
 
     proptest! {
         #[test]
-        fn a_join_covers_what_either_covers_and_no_more(a in clock(), b in clock()) {
-            let both = joined(&a, &b);
+        fn merge_covers_exactly_the_union_of_both_clocks(a in clock(), b in clock()) {
+            let both = merged(&a, &b);
             for dot in (0..4).flat_map(|actor| (1..9).map(move |counter| dot(actor, counter))) {
                 prop_assert_eq!(both.covers(dot), a.covers(dot) || b.covers(dot), "{:?}", dot);
             }
         }
 
         #[test]
-        fn join_is_commutative_associative_idempotent(a in clock(), b in clock(), c in clock()) {
-            prop_assert_eq!(joined(&a, &b), joined(&b, &a));
-            prop_assert_eq!(joined(&joined(&a, &b), &c), joined(&a, &joined(&b, &c)));
-            prop_assert_eq!(joined(&a, &a), a);
+        fn merge_is_commutative_associative_and_idempotent(a in clock(), b in clock(), c in clock()) {
+            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
+            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+            prop_assert_eq!(merged(&a, &a), a);
         }
     }
 
     #[test]
-    fn a_single_dot_does_not_cover_what_came_before_it() {
-        let clock = Clock::of_dots([dot(1, 5)]);
+    fn single_dot_does_not_cover_earlier_writes() {
+        let clock = Clock::from_dots([dot(1, 5)]);
         assert!(clock.covers(dot(1, 5)) && !clock.covers(dot(1, 4)));
-        assert_eq!(clock.newest(), Counter(5));
+        assert_eq!(clock.max_counter(), Counter(5));
     }
 }

@@ -7,26 +7,26 @@
 //! it fails. A release build covers many more runs: `cargo test --release -p kvd-core --test
 //! simulation transitions`.
 
-use crate::cluster::{Bug, Counts, Setting, first_layout, run};
+use crate::cluster::{Bug, ClusterSpec, RunStats, first_layout, run};
 use kvd_core::placement::history::History;
 use std::sync::Arc;
 use std::time::Instant;
 
-const SETTINGS: [Setting; 6] = [
-    Setting { n: 3, w: 2, r: 2, members: 5, agrees: false },
-    Setting { n: 3, w: 3, r: 1, members: 5, agrees: false },
-    Setting { n: 3, w: 1, r: 3, members: 5, agrees: false },
-    Setting { n: 5, w: 3, r: 3, members: 5, agrees: false },
-    Setting { n: 2, w: 2, r: 1, members: 5, agrees: false },
+const SETTINGS: [ClusterSpec; 6] = [
+    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: false },
+    ClusterSpec { n: 3, w: 3, r: 1, members: 5, is_linearizable: false },
+    ClusterSpec { n: 3, w: 1, r: 3, members: 5, is_linearizable: false },
+    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: false },
+    ClusterSpec { n: 2, w: 2, r: 1, members: 5, is_linearizable: false },
     // With N=1, a fifth node would cause the partitions to be split.
-    Setting { n: 1, w: 1, r: 1, members: 4, agrees: false },
+    ClusterSpec { n: 1, w: 1, r: 1, members: 4, is_linearizable: false },
 ];
 
 /// The settings for linearizable keyspaces.
-const REGISTERS: [Setting; 3] = [
-    Setting { n: 3, w: 2, r: 2, members: 5, agrees: true },
-    Setting { n: 5, w: 3, r: 3, members: 5, agrees: true },
-    Setting { n: 2, w: 2, r: 2, members: 4, agrees: true },
+const REGISTER_SETTINGS: [ClusterSpec; 3] = [
+    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: true },
+    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: true },
+    ClusterSpec { n: 2, w: 2, r: 2, members: 4, is_linearizable: true },
 ];
 
 /// The total number of runs across all settings. It is higher in optimized builds.
@@ -45,20 +45,21 @@ const BUGS: [(Bug, usize, u64); 7] = [
     (Bug::DropBeforeRefusing, 4, 1465),
     (Bug::StaleAccepted, 4, 12_702),
     (Bug::SloppyCounted, 4, 3),
-    (Bug::LevelWithEnough, 4, 535),
+    (Bug::SyncWithMinimum, 4, 535),
 ];
 
 /// Each injected bug for linearizable keyspaces, with the setting and seed that last detected it.
 const REGISTER_BUGS: [(Bug, usize, u64); 2] =
-    [(Bug::WriteOnlyNew, 0, 38), (Bug::ForgetfulVote, 0, 5899)];
+    [(Bug::WriteOnlyNew, 0, 38), (Bug::VotesAfterDataLoss, 0, 5899)];
 
 fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
 /// Returns the seeds to run for a setting.
-fn seeds(setting: Setting) -> std::ops::Range<u64> {
-    let of_its_kind = if setting.agrees { REGISTERS.len() } else { SETTINGS.len() } as u64;
+fn seeds(setting: ClusterSpec) -> std::ops::Range<u64> {
+    let of_its_kind =
+        if setting.is_linearizable { REGISTER_SETTINGS.len() } else { SETTINGS.len() } as u64;
     let runs = RUNS / SETTINGS.len() as u64;
     match from_environment("KVD_SIM_SEED") {
         Some(seed) => seed..seed + 1,
@@ -66,9 +67,9 @@ fn seeds(setting: Setting) -> std::ops::Range<u64> {
     }
 }
 
-fn holds_up(setting: Setting) {
+fn run_simulations(setting: ClusterSpec) {
     let first = Arc::new(History::new(first_layout(setting)));
-    let (begun, mut counts, seeds) = (Instant::now(), Counts::default(), seeds(setting));
+    let (begun, mut counts, seeds) = (Instant::now(), RunStats::default(), seeds(setting));
     let runs = seeds.end - seeds.start;
     for seed in seeds {
         match run(&first, seed, None, false).0 {
@@ -80,67 +81,70 @@ fn holds_up(setting: Setting) {
         }
     }
     println!("{setting:?}: {runs} runs in {:?}: {counts:?}", begun.elapsed());
-    assert!(runs < 100 || counts.read_moving > runs && counts.given_up > runs / 10);
+    assert!(runs < 100 || counts.read_in_transition > runs && counts.dropped_copies > runs / 10);
 }
 
 #[test]
-fn n3_w2_r2_holds_up() {
-    holds_up(SETTINGS[0]);
+fn transitions_are_safe_with_n3_w2_r2() {
+    run_simulations(SETTINGS[0]);
 }
 
 #[test]
-fn n3_w3_r1_holds_up() {
-    holds_up(SETTINGS[1]);
+fn transitions_are_safe_with_n3_w3_r1() {
+    run_simulations(SETTINGS[1]);
 }
 
 #[test]
-fn n3_w1_r3_holds_up() {
-    holds_up(SETTINGS[2]);
+fn transitions_are_safe_with_n3_w1_r3() {
+    run_simulations(SETTINGS[2]);
 }
 
 #[test]
-fn n5_w3_r3_holds_up() {
-    holds_up(SETTINGS[3]);
+fn transitions_are_safe_with_n5_w3_r3() {
+    run_simulations(SETTINGS[3]);
 }
 
 #[test]
-fn n2_w2_r1_holds_up() {
-    holds_up(SETTINGS[4]);
+fn transitions_are_safe_with_n2_w2_r1() {
+    run_simulations(SETTINGS[4]);
 }
 
 #[test]
-fn n1_w1_r1_holds_up() {
-    holds_up(SETTINGS[5]);
+fn transitions_are_safe_with_n1_w1_r1() {
+    run_simulations(SETTINGS[5]);
 }
 
 #[test]
-fn registers_of_3_hold_up() {
-    holds_up(REGISTERS[0]);
+fn registers_stay_linearizable_with_3_replicas() {
+    run_simulations(REGISTER_SETTINGS[0]);
 }
 
 #[test]
-fn registers_of_5_hold_up() {
-    holds_up(REGISTERS[1]);
+fn registers_stay_linearizable_with_5_replicas() {
+    run_simulations(REGISTER_SETTINGS[1]);
 }
 
 #[test]
-fn registers_of_2_hold_up() {
-    holds_up(REGISTERS[2]);
+fn registers_stay_linearizable_with_2_replicas() {
+    run_simulations(REGISTER_SETTINGS[2]);
 }
 
 /// Verifies that the simulation can detect bugs, without which the other tests would prove nothing.
 /// Settings with R=1 are tried first, because a single stale replica then causes a stale read.
 #[test]
-fn every_planted_bug_is_caught() {
-    are_caught(&BUGS, [4, 1, 0, 2, 3].map(|at| (at, SETTINGS[at])));
+fn every_injected_bug_is_detected() {
+    assert_bugs_detected(&BUGS, [4, 1, 0, 2, 3].map(|at| (at, SETTINGS[at])));
 }
 
 #[test]
-fn every_planted_bug_of_registers_is_caught() {
-    are_caught(&REGISTER_BUGS, [0, 1, 2].map(|at| (at, REGISTERS[at])));
+fn every_injected_register_bug_is_detected() {
+    assert_bugs_detected(&REGISTER_BUGS, [0, 1, 2].map(|at| (at, REGISTER_SETTINGS[at])));
 }
 
-fn are_caught<const N: usize>(bugs: &[(Bug, usize, u64)], settings: [(usize, Setting); N]) {
+fn assert_bugs_detected<const N: usize>(
+    bugs: &[(Bug, usize, u64)],
+    settings: [(usize, ClusterSpec); N],
+) {
     let firsts = settings.map(|(at, setting)| (at, Arc::new(History::new(first_layout(setting)))));
     let mut missed = Vec::new();
     for (bug, setting, seed) in bugs.iter().copied() {

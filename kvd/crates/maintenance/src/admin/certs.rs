@@ -14,39 +14,44 @@ const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// Reports or reloads the certificates of every node, or of the node named in the request.
-pub async fn everywhere(node: &Arc<Node>, request: CertsRequest) -> Result<CertsReply, Failure> {
-    let ask = CertsCall { reload: request.reload };
-    let understand = |answer| match answer {
+pub async fn handle_request(
+    node: &Arc<Node>,
+    request: CertsRequest,
+) -> Result<CertsReply, Failure> {
+    let params = CertsCall { reload: request.reload };
+    let extract = |answer| match answer {
         answer::Body::Certs(view) => Some(view),
         _ => None,
     };
     // A blank node has no peers, but can still report its own certificate.
     if node.cluster().is_err() && request.node.is_empty() {
-        return Ok(CertsReply { nodes: vec![here(node, ask)] });
+        return Ok(CertsReply { nodes: vec![handle_local(node, params)] });
     }
-    let body = call::Body::Certs(ask);
-    let answers = survey::ask(node, &request.node, body, || here(node, ask), understand).await?;
+    let body = call::Body::Certs(params);
+    let responses =
+        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
+            .await?;
     let view = |(node, outcome): (String, Result<CertsView, String>)| {
         outcome.unwrap_or_else(|error| CertsView { node, error, ..Default::default() })
     };
-    Ok(CertsReply { nodes: answers.into_iter().map(view).collect() })
+    Ok(CertsReply { nodes: responses.into_iter().map(view).collect() })
 }
 
 /// Reports or reloads the certificates of this node.
-pub fn here(node: &Node, ask: CertsCall) -> CertsView {
-    let error = match ask.reload {
+pub fn handle_local(node: &Node, params: CertsCall) -> CertsView {
+    let error = match params.reload {
         true => reload(node).err().unwrap_or_default(),
         false => String::new(),
     };
     let mut view = CertsView {
         node: node.name(),
-        read_at_ms: node.security.read_at_ms(),
-        access: node.security.access.load().is_limited(),
+        read_at_ms: node.security.loaded_at_ms(),
+        access: node.security.access.load().is_enabled(),
         error,
         ..Default::default()
     };
     if let Some(tls) = &node.security.tls {
-        let facts = tls.now().facts.clone();
+        let facts = tls.current().facts.clone();
         view.tls = true;
         view.subject = facts.name;
         view.names = facts.names;
@@ -66,9 +71,10 @@ pub fn reload(node: &Node) -> Result<(), String> {
     let outcome = try_reload(node);
     match &outcome {
         Ok(what) => node.events.add(Level::Ok, format!("reloaded {what}")),
-        Err(why) => node
-            .events
-            .add(Level::Degraded, format!("reload failed; keeping the current certificates and access rules: {why}")),
+        Err(why) => node.events.add(
+            Level::Degraded,
+            format!("reload failed; keeping the current certificates and access rules: {why}"),
+        ),
     }
     outcome.map(|_| ())
 }
@@ -92,19 +98,19 @@ fn try_reload(node: &Node) -> Result<String, String> {
     if what.is_empty() {
         return Ok("nothing, because neither TLS nor an access file is configured".into());
     }
-    security.was_read();
+    security.mark_reloaded();
     Ok(what.join(", "))
 }
 
 /// Warns when the node's certificate is about to expire. Runs until the node stops.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch_expiry(node: Arc<Node>) {
     let Some(tls) = node.security.tls.clone() else { return };
     let mut reloads = tls.reloads();
     loop {
-        let left = tls.now().facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64);
+        let left = tls.current().facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64);
         let left = left.max(0) as u64;
         if left < WARN_BEFORE.as_secs() {
-            let name = &tls.now().facts.name;
+            let name = &tls.current().facts.name;
             let what = format!(
                 "the certificate for {name} expires in {}; replace it, then run: kvctl certs \
                  reload",

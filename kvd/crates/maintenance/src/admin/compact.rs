@@ -3,25 +3,25 @@
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
-use kvd_storage::Compaction;
+use kvd_storage::CompactionProgress;
 use proto::v1::{CompactCall, CompactReply, CompactRequest, CompactView, Level, answer, call};
 use std::sync::Arc;
 
 /// Records an event whenever a compaction ends. Runs until the node stops.
-pub async fn watch(node: Arc<Node>) {
+pub async fn report_completions(node: Arc<Node>) {
     let mut compaction = node.store.compaction();
     let mut was_running = false;
     while compaction.changed().await.is_ok() {
         let now = compaction.borrow_and_update().clone();
         if was_running && !now.running {
-            let (level, what) = told(&now);
+            let (level, what) = completion_event(&now);
             node.events.add(level, what);
         }
         was_running = now.running;
     }
 }
 
-fn told(ended: &Compaction) -> (Level, String) {
+fn completion_event(ended: &CompactionProgress) -> (Level, String) {
     const MIB: u64 = 1024 * 1024;
     if !ended.error.is_empty() {
         return (Level::Degraded, format!("compaction failed: {}", ended.error));
@@ -31,26 +31,28 @@ fn told(ended: &Compaction) -> (Level, String) {
 }
 
 /// Starts a compaction or reports its progress, on every node or on the node named in the request.
-pub async fn everywhere(
+pub async fn handle_request(
     node: &Arc<Node>,
     request: CompactRequest,
 ) -> Result<CompactReply, Failure> {
-    let ask = CompactCall { start: request.start };
-    let understand = |answer| match answer {
+    let params = CompactCall { start: request.start };
+    let extract = |answer| match answer {
         answer::Body::Compact(view) => Some(view),
         _ => None,
     };
-    let body = call::Body::Compact(ask);
-    let answers = survey::ask(node, &request.node, body, || here(node, ask), understand).await?;
+    let body = call::Body::Compact(params);
+    let responses =
+        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
+            .await?;
     let view = |(node, outcome): (String, Result<CompactView, String>)| {
         outcome.unwrap_or_else(|error| CompactView { node, error, ..Default::default() })
     };
-    Ok(CompactReply { nodes: answers.into_iter().map(view).collect() })
+    Ok(CompactReply { nodes: responses.into_iter().map(view).collect() })
 }
 
 /// Starts a compaction or reports its progress on this node.
-pub fn here(node: &Node, ask: CompactCall) -> CompactView {
-    if ask.start {
+pub fn handle_local(node: &Node, params: CompactCall) -> CompactView {
+    if params.start {
         node.store.compact();
     }
     let now = node.store.compaction().borrow().clone();
@@ -61,7 +63,7 @@ pub fn here(node: &Node, ask: CompactCall) -> CompactView {
         ended_at_ms: now.ended_at_ms,
         progress_ratio: now.ratio,
         files_done: now.files_done as u32,
-        files: Compaction::FILES as u32,
+        files: CompactionProgress::FILES as u32,
         bytes_before: now.bytes_before,
         bytes_after: now.bytes_after,
         error: now.error,
@@ -73,11 +75,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_of_a_compaction_names_what_it_gave_back_or_why_it_broke_off() {
-        let ended =
-            Compaction { bytes_before: 9 << 20, bytes_after: 2 << 20, ..Default::default() };
-        assert_eq!(told(&ended), (Level::Ok, "compaction finished: 9 MiB before, 2 MiB after".into()));
-        let broken = Compaction { error: "no room".into(), ..ended };
-        assert_eq!(told(&broken), (Level::Degraded, "compaction failed: no room".into()));
+    fn completion_event_reports_sizes_or_the_error() {
+        let ended = CompactionProgress {
+            bytes_before: 9 << 20,
+            bytes_after: 2 << 20,
+            ..Default::default()
+        };
+        assert_eq!(
+            completion_event(&ended),
+            (Level::Ok, "compaction finished: 9 MiB before, 2 MiB after".into())
+        );
+        let broken = CompactionProgress { error: "no room".into(), ..ended };
+        assert_eq!(
+            completion_event(&broken),
+            (Level::Degraded, "compaction failed: no room".into())
+        );
     }
 }

@@ -13,9 +13,9 @@ pub async fn drain(node: &Arc<Node>, request: DrainRequest) -> Result<DrainReply
     let members = cluster.history.members();
     let member = members.iter().find(|member| member.name == request.node);
     let member = member.ok_or_else(|| errors::node_unknown(&request.node))?;
-    let ask = DrainCall { on: request.on };
-    let Some(peer) = cluster.peers.get(&member.uid) else { return Ok(drain_here(node, ask)) };
-    match peer.call(call::Body::Drain(ask), 0, deadline(clock::now(), 0)).await {
+    let params = DrainCall { on: request.on };
+    let Some(peer) = cluster.peers.get(&member.uid) else { return Ok(drain_local(node, params)) };
+    match peer.call(call::Body::Drain(params), 0, deadline(clock::now(), 0)).await {
         Ok(answer::Body::Drain(reply)) => Ok(reply),
         Ok(_) => Err(errors::internal("unexpected response type from a peer")),
         Err(error) => Err(errors::node_unreachable(&request.node, &error.text())),
@@ -23,13 +23,13 @@ pub async fn drain(node: &Arc<Node>, request: DrainRequest) -> Result<DrainReply
 }
 
 /// Drains or undrains this node.
-pub fn drain_here(node: &Node, ask: DrainCall) -> DrainReply {
-    if node.intake.set_drained(ask.on.then(|| node.name())) {
-        let text = match ask.on {
+pub fn drain_local(node: &Node, params: DrainCall) -> DrainReply {
+    if node.admission.set_drained(params.on.then(|| node.name())) {
+        let text = match params.on {
             true => "drained: rejecting client requests but still serving as a replica",
             false => "undrained: accepting client requests again",
         };
         node.events.add(Level::Ok, text.to_owned());
     }
-    DrainReply { requests: node.intake.under_way() }
+    DrainReply { requests: node.admission.in_flight() }
 }

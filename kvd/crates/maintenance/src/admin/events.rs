@@ -6,27 +6,32 @@ use proto::v1::{EventsCall, EventsReply, EventsRequest, NodeEvents, answer, call
 use std::sync::Arc;
 
 /// Returns the recent events of every node, or of the node named in the request.
-pub async fn everywhere(node: &Arc<Node>, request: EventsRequest) -> Result<EventsReply, Failure> {
-    let ask = EventsCall { since_ms: request.since_ms };
-    let understand = |answer| match answer {
+pub async fn handle_request(
+    node: &Arc<Node>,
+    request: EventsRequest,
+) -> Result<EventsReply, Failure> {
+    let params = EventsCall { since_ms: request.since_ms };
+    let extract = |answer| match answer {
         answer::Body::Events(events) => Some(events),
         _ => None,
     };
     // A blank node has no peers, but can still report its own events.
     if node.cluster().is_err() && request.node.is_empty() {
-        return Ok(EventsReply { nodes: vec![here(node, ask)] });
+        return Ok(EventsReply { nodes: vec![handle_local(node, params)] });
     }
-    let body = call::Body::Events(ask);
-    let answers = survey::ask(node, &request.node, body, || here(node, ask), understand).await?;
+    let body = call::Body::Events(params);
+    let responses =
+        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
+            .await?;
     let events = |(node, outcome): (String, Result<NodeEvents, String>)| {
         outcome.unwrap_or_else(|error| NodeEvents { node, error, ..Default::default() })
     };
-    Ok(EventsReply { nodes: answers.into_iter().map(events).collect() })
+    Ok(EventsReply { nodes: responses.into_iter().map(events).collect() })
 }
 
 /// Returns the recent events of this node.
-pub fn here(node: &Node, ask: EventsCall) -> NodeEvents {
+pub fn handle_local(node: &Node, params: EventsCall) -> NodeEvents {
     let mut events = node.events.since(0);
-    events.retain(|event| event.at_ms >= ask.since_ms);
+    events.retain(|event| event.at_ms >= params.since_ms);
     NodeEvents { node: node.name(), events, error: String::new() }
 }

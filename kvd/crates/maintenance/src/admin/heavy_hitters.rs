@@ -7,82 +7,88 @@
 
 /// Approximate counts of the most frequent items.
 #[derive(Clone, Debug)]
-pub struct Heavy<N> {
-    room: usize,
-    counts: Vec<Count<N>>,
-    all: f64,
+pub struct HeavyHitters<N> {
+    capacity: usize,
+    counts: Vec<ItemCount<N>>,
+    total: f64,
     seconds: f64,
 }
 
 /// The estimated recent frequency of one item.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Count<N> {
+pub struct ItemCount<N> {
     /// The item being counted.
     pub name: N,
     /// An upper bound on the item's count.
-    pub most: f64,
+    pub upper_bound: f64,
     /// The maximum overestimate in `upper_bound`, inherited from evicted items.
-    pub others: f64,
+    pub max_error: f64,
 }
 
-impl<N> Count<N> {
+impl<N> ItemCount<N> {
     /// Returns a lower bound on the item's count.
-    pub fn least(&self) -> f64 {
-        self.most - self.others
+    pub fn lower_bound(&self) -> f64 {
+        self.upper_bound - self.max_error
     }
 }
 
-impl<N: PartialEq> Heavy<N> {
+impl<N: PartialEq> HeavyHitters<N> {
     /// Creates a counter that tracks at most `capacity` items.
-    pub fn new(room: usize) -> Self {
-        Self { room, counts: Vec::with_capacity(room), all: 0.0, seconds: 0.0 }
+    pub fn new(capacity: usize) -> Self {
+        Self { capacity, counts: Vec::with_capacity(capacity), total: 0.0, seconds: 0.0 }
     }
 
     /// Records one occurrence of an item.
     pub fn add(&mut self, name: N) {
-        self.all += 1.0;
+        self.total += 1.0;
         if let Some(count) = self.counts.iter_mut().find(|count| count.name == name) {
-            count.most += 1.0;
-        } else if self.counts.len() < self.room {
-            self.counts.push(Count { name, most: 1.0, others: 0.0 });
-        } else if let Some(least) = self.counts.iter_mut().min_by(|a, b| a.most.total_cmp(&b.most))
+            count.upper_bound += 1.0;
+        } else if self.counts.len() < self.capacity {
+            self.counts.push(ItemCount { name, upper_bound: 1.0, max_error: 0.0 });
+        } else if let Some(least) =
+            self.counts.iter_mut().min_by(|a, b| a.upper_bound.total_cmp(&b.upper_bound))
         {
-            *least = Count { name, most: least.most + 1.0, others: least.most };
+            *least = ItemCount {
+                name,
+                upper_bound: least.upper_bound + 1.0,
+                max_error: least.upper_bound,
+            };
         }
     }
 
     /// Decays all counts by `seconds` of elapsed time. A count halves every `half_life` seconds.
-    pub fn fade(&mut self, seconds: f64, half_life: f64) {
+    pub fn decay(&mut self, seconds: f64, half_life: f64) {
         let rest = (-seconds / half_life).exp2();
-        self.all *= rest;
+        self.total *= rest;
         // Track elapsed time with the same decay, so that dividing a count by it gives a rate per
         // second.
         self.seconds = self.seconds * rest + half_life / std::f64::consts::LN_2 * (1.0 - rest);
         for count in &mut self.counts {
-            (count.most, count.others) = (count.most * rest, count.others * rest);
+            (count.upper_bound, count.max_error) =
+                (count.upper_bound * rest, count.max_error * rest);
         }
-        self.counts.retain(|count| count.most >= 0.01);
+        self.counts.retain(|count| count.upper_bound >= 0.01);
     }
 
     /// Returns the decayed total count of all items.
-    pub fn all(&self) -> f64 {
-        self.all
+    pub fn total(&self) -> f64 {
+        self.total
     }
 
     /// Returns the total rate per second, or 0 until half a second has been observed.
     pub fn per_second(&self) -> f64 {
-        if self.seconds < 0.5 { 0.0 } else { self.all / self.seconds }
+        if self.seconds < 0.5 { 0.0 } else { self.total / self.seconds }
     }
 
     /// Returns the items that are guaranteed to have at least `share` of the total, most frequent
     /// first.
-    pub fn above(&self, share: f64) -> Vec<&Count<N>> {
-        let mut above: Vec<&Count<N>> = self
+    pub fn above(&self, share: f64) -> Vec<&ItemCount<N>> {
+        let mut above: Vec<&ItemCount<N>> = self
             .counts
             .iter()
-            .filter(|count| self.all > 0.0 && count.least() >= share * self.all)
+            .filter(|count| self.total > 0.0 && count.lower_bound() >= share * self.total)
             .collect();
-        above.sort_by(|a, b| b.least().total_cmp(&a.least()));
+        above.sort_by(|a, b| b.lower_bound().total_cmp(&a.lower_bound()));
         above
     }
 }
@@ -93,7 +99,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    const ROOM: usize = 8;
+    const CAPACITY: usize = 8;
 
     /// A step in a test history: an occurrence of an item, or elapsed time.
     #[derive(Clone, Debug)]
@@ -114,8 +120,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_count_is_as_exact_as_it_says_and_nobody_heavy_is_missed(steps in steps()) {
-            let (mut heavy, mut exact) = (Heavy::new(ROOM), BTreeMap::<u8, f64>::new());
+        fn counts_are_within_bounds_and_no_heavy_hitter_is_missed(steps in steps()) {
+            let (mut heavy, mut exact) = (HeavyHitters::new(CAPACITY), BTreeMap::<u8, f64>::new());
             for step in steps {
                 match step {
                     Step::Name(name) => {
@@ -123,43 +129,44 @@ mod tests {
                         *exact.entry(name).or_default() += 1.0;
                     }
                     Step::Seconds(seconds) => {
-                        heavy.fade(seconds, 10.0);
+                        heavy.decay(seconds, 10.0);
                         exact.values_mut().for_each(|count| *count *= (-seconds / 10.0).exp2());
                     }
                 }
-                prop_assert!(heavy.counts.len() <= ROOM);
+                prop_assert!(heavy.counts.len() <= CAPACITY);
             }
             let all: f64 = exact.values().sum();
-            prop_assert!((heavy.all() - all).abs() < 0.001);
+            prop_assert!((heavy.total() - all).abs() < 0.001);
             for count in &heavy.counts {
                 let exact = exact[&count.name];
-                prop_assert!(count.least() <= exact + 0.1 && exact <= count.most + 0.1);
+                prop_assert!(count.lower_bound() <= exact + 0.1 && exact <= count.upper_bound + 0.1);
             }
-            for (name, count) in exact.iter().filter(|(_, count)| **count > all / ROOM as f64 + 0.1) {
+            for (name, count) in exact.iter().filter(|(_, count)| **count > all / CAPACITY as f64 + 0.1) {
                 prop_assert!(heavy.counts.iter().any(|it| it.name == *name), "{name}: {count}");
             }
         }
     }
 
     #[test]
-    fn who_came_up_most_lately_is_first_and_who_ceased_is_forgotten() {
-        let mut heavy = Heavy::new(ROOM);
+    fn recently_frequent_items_rank_first_and_idle_ones_expire() {
+        let mut heavy = HeavyHitters::new(CAPACITY);
         for second in 0..100 {
             (0..30).for_each(|_| heavy.add(1));
             (0..10).for_each(|_| heavy.add(2));
             (0..10).for_each(|i| heavy.add(100 * second + i + 10));
-            heavy.fade(1.0, 10.0);
+            heavy.decay(1.0, 10.0);
         }
-        let names =
-            |heavy: &Heavy<i32>| heavy.above(0.1).iter().map(|it| it.name).collect::<Vec<_>>();
+        let names = |heavy: &HeavyHitters<i32>| {
+            heavy.above(0.1).iter().map(|it| it.name).collect::<Vec<_>>()
+        };
         assert_eq!(names(&heavy), [1, 2]);
         assert!((heavy.per_second() - 50.0).abs() < 5.0, "{}", heavy.per_second());
         for _ in 0..100 {
             (0..50).for_each(|_| heavy.add(3));
-            heavy.fade(1.0, 10.0);
+            heavy.decay(1.0, 10.0);
         }
         assert_eq!(names(&heavy), [3]);
-        heavy.fade(1_000.0, 10.0);
+        heavy.decay(1_000.0, 10.0);
         assert!(names(&heavy).is_empty() && heavy.per_second() < 0.001);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A key or key group is stored only on its replicas, so adding nodes does not relieve a hot spot.
 
-use super::heavy_hitters::Heavy;
+use super::heavy_hitters::HeavyHitters;
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
 use kvd_core::id::KeyspaceId;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// On average, one in this many requests is sampled. Sampling is random, because with a fixed
 /// stride a client that cycles through its keys could appear to use only one.
-const LOOKED_AT: u64 = 8;
+const SAMPLE_PERIOD: u64 = 8;
 
 /// Maximum number of keys and key groups that are tracked.
 const GROUPS_MAX: usize = 64;
@@ -26,38 +26,38 @@ const HALF_LIFE: Duration = Duration::from_secs(10);
 
 /// Maximum number of hot groups that a node reports, because they are sent with every heartbeat.
 /// Only groups with at least `REPORTED_SHARE_MIN` of the node's requests are reported.
-const TOLD_MAX: usize = 8;
-const SHARE_TOLD: f64 = 0.02;
+const REPORTED_GROUPS_MAX: usize = 8;
+const REPORTED_SHARE_MIN: f64 = 0.02;
 
 /// A group is a bottleneck if it receives at least this share of a node's requests while the node's
 /// CPU utilization is at least `BOTTLENECK_CPU_RATIO`.
-const SHARE_LIMITS: f64 = 0.5;
-const BUSY_LIMITS: f64 = 0.6;
+const BOTTLENECK_SHARE: f64 = 0.5;
+const BOTTLENECK_CPU_RATIO: f64 = 0.6;
 
 /// Minimum interval between CPU utilization samples and between decay steps.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A key group, or a single key in a keyspace without groups.
 type Group = (KeyspaceId, Bytes);
 
 /// The tracker is global because a process runs exactly one node.
-static HOT: LazyLock<Mutex<Hot>> = LazyLock::new(|| {
-    let (counts, now) = (Heavy::new(GROUPS_MAX), clock::now());
-    Mutex::new(Hot {
+static HOT: LazyLock<Mutex<HotKeyTracker>> = LazyLock::new(|| {
+    let (counts, now) = (HeavyHitters::new(GROUPS_MAX), clock::now());
+    Mutex::new(HotKeyTracker {
         counts,
-        faded: now,
-        busy: Busy { at: now, used: platform::busy_time(), ratio: 0.0 },
+        decayed_at: now,
+        busy: CpuUtilization { at: now, used: platform::busy_time(), ratio: 0.0 },
     })
 });
 
-struct Hot {
-    counts: Heavy<Group>,
-    faded: Instant,
-    busy: Busy,
+struct HotKeyTracker {
+    counts: HeavyHitters<Group>,
+    decayed_at: Instant,
+    busy: CpuUtilization,
 }
 
 /// The CPU utilization of the process.
-struct Busy {
+struct CpuUtilization {
     at: Instant,
     /// The cumulative busy time of the process's threads at `at`.
     used: Option<Duration>,
@@ -66,47 +66,47 @@ struct Busy {
 }
 
 /// Records a request for a key or key prefix. `key` is called only if the request is sampled.
-pub fn note(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
+pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     thread_local! {
         /// The number of requests to skip before the next sample.
-        static PASSED: Cell<u64> = const { Cell::new(0) };
+        static SKIP: Cell<u64> = const { Cell::new(0) };
     }
-    match PASSED.get() {
-        0 => PASSED.set(clock::random_u64() % (2 * LOOKED_AT - 1)),
-        passed => return PASSED.set(passed - 1),
+    match SKIP.get() {
+        0 => SKIP.set(clock::random_u64() % (2 * SAMPLE_PERIOD - 1)),
+        remaining => return SKIP.set(remaining - 1),
     }
     if let Some((keyspace, key)) = key().filter(|(_, key)| !key.is_empty()) {
         let name = key::group(keyspace, &key).unwrap_or(&key);
         // Copy the name, because a slice would keep the whole request message in memory.
-        hot().counts.add((keyspace, Bytes::copy_from_slice(name)));
+        lock_tracker().counts.add((keyspace, Bytes::copy_from_slice(name)));
     }
 }
 
 /// Locks the tracker and decays its counts to the current time.
-fn hot() -> MutexGuard<'static, Hot> {
+fn lock_tracker() -> MutexGuard<'static, HotKeyTracker> {
     let (now, mut hot) = (clock::now(), HOT.lock().unwrap_or_else(PoisonError::into_inner));
-    let since = now.saturating_duration_since(hot.faded);
-    if since >= LOOK_EVERY {
-        hot.counts.fade(since.as_secs_f64(), HALF_LIFE.as_secs_f64());
-        hot.faded = now;
+    let since = now.saturating_duration_since(hot.decayed_at);
+    if since >= UPDATE_INTERVAL {
+        hot.counts.decay(since.as_secs_f64(), HALF_LIFE.as_secs_f64());
+        hot.decayed_at = now;
     }
     hot
 }
 
-impl Busy {
+impl CpuUtilization {
     /// Samples CPU utilization. This reads files, so it must not be called on the request path.
-    fn look(&mut self) {
+    fn sample(&mut self) {
         let now = clock::now();
         let since = now.saturating_duration_since(self.at);
-        if since < LOOK_EVERY {
+        if since < UPDATE_INTERVAL {
             return;
         }
-        let (took, since) = (platform::busy_time(), since.as_secs_f64());
-        let before = std::mem::replace(&mut self.used, took);
+        let (busy_time, since) = (platform::busy_time(), since.as_secs_f64());
+        let before = std::mem::replace(&mut self.used, busy_time);
         self.at = now;
-        if let (Some(took), Some(before)) = (took, before) {
+        if let (Some(busy_time), Some(before)) = (busy_time, before) {
             let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            let ratio = took.saturating_sub(before).as_secs_f64() / since / processors as f64;
+            let ratio = busy_time.saturating_sub(before).as_secs_f64() / since / processors as f64;
             let old = (-since / HALF_LIFE.as_secs_f64()).exp2();
             self.ratio = self.ratio * old + ratio.min(1.0) * (1.0 - old);
         }
@@ -114,25 +114,25 @@ impl Busy {
 }
 
 /// Builds the hot-key report that this node sends to its peers.
-pub fn told(cluster: &Cluster) -> v1::Hot {
-    let mut hot = hot();
-    hot.busy.look();
-    let all = hot.counts.all();
-    let groups = hot.counts.above(SHARE_TOLD).into_iter().filter_map(|count| {
+pub fn report(cluster: &Cluster) -> v1::Hot {
+    let mut hot = lock_tracker();
+    hot.busy.sample();
+    let all = hot.counts.total();
+    let groups = hot.counts.above(REPORTED_SHARE_MIN).into_iter().filter_map(|count| {
         let (keyspace, name) = &count.name;
         Some(HotGroup {
             keyspace: cluster.layout.keyspace_by_id(*keyspace)?.name.clone(),
             name: name.clone(),
             is_group: keyspace.separator().is_some(),
-            share_ratio: count.least() / all,
+            share_ratio: count.lower_bound() / all,
         })
     });
-    let groups: Vec<HotGroup> = groups.take(TOLD_MAX).collect();
-    let is_heavy = groups.first().is_some_and(|first| first.share_ratio >= SHARE_LIMITS);
+    let groups: Vec<HotGroup> = groups.take(REPORTED_GROUPS_MAX).collect();
+    let is_heavy = groups.first().is_some_and(|first| first.share_ratio >= BOTTLENECK_SHARE);
     v1::Hot {
         groups,
-        requests_per_second: hot.counts.per_second() * LOOKED_AT as f64,
+        requests_per_second: hot.counts.per_second() * SAMPLE_PERIOD as f64,
         busy_ratio: hot.busy.ratio,
-        limits: is_heavy && hot.busy.ratio >= BUSY_LIMITS,
+        limits: is_heavy && hot.busy.ratio >= BOTTLENECK_CPU_RATIO,
     }
 }

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 /// Timeout for a node's status response. The only disk access involved is a free space query, so a
 /// node that takes longer cannot serve requests either.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the cluster view with fresh statistics from every node that responds, and marks the
 /// nodes that do not.
-pub async fn view(node: &Node, events_since: u64) -> ClusterView {
+pub async fn polled_view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return view::cluster_view(node, events_since) };
-    let silent = ask_all(&cluster).await;
+    let silent = poll_all(&cluster).await;
     let mut view = view::cluster_view(node, events_since);
     view.asked = true;
     for node in &mut view.nodes {
@@ -34,16 +34,17 @@ pub async fn view(node: &Node, events_since: u64) -> ClusterView {
 
 /// Requests statistics from every peer and stores them as its latest heartbeat. Returns the peers
 /// that did not respond, with the reason.
-async fn ask_all(cluster: &Cluster) -> BTreeMap<Uid, String> {
-    let asked = cluster.peers.values().map(|peer| async { Some((peer.uid, ask(peer).await?)) });
-    join_all(asked).await.into_iter().flatten().collect()
+async fn poll_all(cluster: &Cluster) -> BTreeMap<Uid, String> {
+    let polls =
+        cluster.peers.values().map(|peer| async { Some((peer.uid, poll_peer(peer).await?)) });
+    join_all(polls).await.into_iter().flatten().collect()
 }
 
-async fn ask(peer: &Peer) -> Option<String> {
-    let until = clock::now() + ANSWER_WITHIN;
+async fn poll_peer(peer: &Peer) -> Option<String> {
+    let until = clock::now() + POLL_TIMEOUT;
     match peer.call(call::Body::Stats(StatsCall {}), 0, until).await {
         Ok(answer::Body::Stats(beat)) => {
-            peer.answered(*beat);
+            peer.record_polled_heartbeat(*beat);
             None
         }
         // An older release rejects this call. The rejection proves that the node is alive, and its

@@ -2,8 +2,8 @@
 
 use kvd_cluster::node::wire::{count_from_wire, layout_ref, mode_from_wire, mode_to_wire};
 use kvd_cluster::node::{Node, presence};
-use kvd_core::health::availability::Present;
-use kvd_core::health::safety::{meaning, without_each};
+use kvd_core::health::availability::NodeStates;
+use kvd_core::health::safety::{quorum_availability, stop_impact_by_node};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Mode};
 use kvd_net::errors::{self, Failure};
@@ -11,11 +11,11 @@ use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply};
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
-pub fn everything(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Failure> {
+pub fn report(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
     let history = &cluster.history;
-    let present = presence::present(node, &cluster, presence::up(node, &cluster));
-    let without = without_each(history, &present);
+    let present = presence::member_status(node, &cluster, presence::up_members(node, &cluster));
+    let without = stop_impact_by_node(history, &present);
     let members = history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
@@ -32,9 +32,9 @@ pub fn everything(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
-        let other = otherwise(keyspace, request)?;
-        now = Some(in_words(history, keyspace, &present)?);
-        then = Some(in_words(history, &other, &present)?);
+        let other = with_proposed_settings(keyspace, request)?;
+        now = Some(quorum_meaning(history, keyspace, &present)?);
+        then = Some(quorum_meaning(history, &other, &present)?);
     }
     Ok(SafetyReply {
         viewpoint: node.name(),
@@ -42,34 +42,41 @@ pub fn everything(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply
         nodes,
         now,
         then,
-        partitions: 1 << history.bits(),
+        partitions: 1 << history.partition_bits(),
     })
 }
 
-fn otherwise(keyspace: &Keyspace, request: &GetSafetyRequest) -> Result<Keyspace, Failure> {
+fn with_proposed_settings(
+    keyspace: &Keyspace,
+    request: &GetSafetyRequest,
+) -> Result<Keyspace, Failure> {
     let mode = mode_from_wire(request.mode, keyspace.mode);
     let [n, r, w] = [(request.n, keyspace.n), (request.r, keyspace.r), (request.w, keyspace.w)]
-        .map(|(asked, now)| count_from_wire(asked, now));
+        .map(|(requested, now)| count_from_wire(requested, now));
     let other = Keyspace { n, r, w, mode, ..keyspace.clone() };
-    other.check().map_err(|error| errors::argument("invalid quorum settings", error.to_string()))?;
+    other
+        .check()
+        .map_err(|error| errors::invalid_argument("invalid quorum settings", error.to_string()))?;
     Ok(other)
 }
 
-fn in_words(
+fn quorum_meaning(
     history: &History,
     keyspace: &Keyspace,
-    present: &Present,
+    present: &NodeStates,
 ) -> Result<QuorumMeaning, Failure> {
     let head = history.head();
-    let has_its_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
-    let meaning = match has_its_n {
-        true => meaning(history, keyspace, present),
+    let is_same_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
+    let meaning = match is_same_n {
+        true => quorum_availability(history, keyspace, present),
         // A different N needs a new placement, so plan the layout that it would produce.
         false => {
-            let planned = head.changed(&[Change::SetKeyspace(keyspace.clone())], Vec::new(), None);
             let planned =
-                planned.map_err(|error| errors::argument("invalid quorum settings", error.to_string()))?;
-            meaning(&History::new(planned), keyspace, present)
+                head.with_changes(&[Change::SetKeyspace(keyspace.clone())], Vec::new(), None);
+            let planned = planned.map_err(|error| {
+                errors::invalid_argument("invalid quorum settings", error.to_string())
+            })?;
+            quorum_availability(&History::new(planned), keyspace, present)
         }
     };
     Ok(QuorumMeaning {
@@ -79,8 +86,8 @@ fn in_words(
         mode: mode_to_wire(keyspace.mode).into(),
         gets_fail: meaning.gets_fail,
         puts_fail: meaning.puts_fail,
-        gets_survive: meaning.gets_survive.into(),
-        puts_survive: meaning.puts_survive.into(),
+        gets_survive: meaning.get_fault_tolerance.into(),
+        puts_survive: meaning.put_fault_tolerance.into(),
         overlaps: keyspace.r + keyspace.w > keyspace.n && keyspace.mode == Mode::Strict,
     })
 }

@@ -1,17 +1,17 @@
 //! The statistics that a node reports about itself, in every heartbeat and on request.
 
 use crate::admin::hot;
-use crate::rebalance::Moves;
-use crate::repair::partitions::wire_totals;
-use crate::repair::scheduler::Repair;
+use crate::rebalance::Rebalancer;
+use crate::repair::partitions::hint_totals_to_wire;
+use crate::repair::scheduler::RepairScheduler;
 use proto::histogram;
 use proto::v1::NodeStats;
 
 /// Collects this node's current statistics.
-pub fn status(moves: &Moves, repair: &Repair) -> NodeStats {
+pub fn status(moves: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
     let node = &moves.node;
-    let facts = node.store.facts();
-    let (stats, disk) = (&node.stats, node.store.room());
+    let facts = node.store.stats();
+    let (stats, disk) = (&node.stats, node.store.disk_space());
     let cluster = node.cluster().ok();
     let is_linked = |uid| {
         let peer = cluster.as_ref().and_then(|cluster| cluster.peers.get(&uid));
@@ -24,25 +24,25 @@ pub fn status(moves: &Moves, repair: &Repair) -> NodeStats {
         failures: stats.failures.get(),
         read_repairs: stats.read_repairs.get(),
         siblings_seen: stats.siblings_seen.get(),
-        get_latency: Some(histogram::sparse(&stats.get_latency.dense())),
-        put_latency: Some(histogram::sparse(&stats.put_latency.dense())),
+        get_latency: Some(histogram::sparse(&stats.get_latency.bucket_counts())),
+        put_latency: Some(histogram::sparse(&stats.put_latency.bucket_counts())),
         keys: facts.keys,
         data_bytes: facts.data_bytes,
         disk_total_bytes: disk.usable_bytes(),
         disk_free_bytes: disk.free_bytes,
         started_at_ms: node.started_at_ms,
         bad_records: facts.bad_records,
-        hints: wire_totals(node, node.store.hint_totals()),
+        hints: hint_totals_to_wire(node, node.store.hint_totals()),
         checks: repair.checks(),
-        lost_data: !node.vote.is_given(),
-        opinions: node.opinions.to_wire(is_linked),
-        disk_full: node.intake.is_disk_full(),
+        lost_data: !node.read_eligibility.is_eligible(),
+        opinions: node.liveness.to_wire(is_linked),
+        disk_full: node.admission.is_disk_full(),
         incarnation: node.store.incarnation().to_bytes().to_vec().into(),
         log_position: node.store.log_position(),
-        draining: node.intake.is_closed(),
-        stopping: node.intake.is_stopping(),
+        draining: node.admission.is_closed(),
+        stopping: node.admission.is_stopping(),
         fetched: moves.fetched(),
-        stuck: moves.stands_still(),
-        hot: cluster.as_ref().map(|cluster| hot::told(cluster)),
+        stuck: moves.prolonged_stall(),
+        hot: cluster.as_ref().map(|cluster| hot::report(cluster)),
     }
 }

@@ -1,15 +1,15 @@
 //! Builds this node's view of the cluster, which kvctl and kvtop display.
 
 use crate::change::ops;
-use crate::repair::partitions::told;
+use crate::repair::partitions::to_lag_report;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::wire::{keyspace_to_wire, layout_ref, version};
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::availability::{self, Nodes, Present};
-use kvd_core::health::lag::{self, Lag, Told};
-use kvd_core::health::safety::copies;
-use kvd_core::health::summary::{self, Level, Margins, Members, Missing};
+use kvd_core::health::availability::{self, NodeStates, NodeStatesView};
+use kvd_core::health::lag::{self, Lag, LagReport};
+use kvd_core::health::safety::live_copies;
+use kvd_core::health::summary::{self, Margins, MemberHealth, MissingMember, Severity};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::layout::{Keyspace, Layout, Member};
@@ -21,7 +21,7 @@ use proto::v1::{
 use std::collections::BTreeSet;
 
 /// The keyspace whose placement is used when the ring is summarized for a single keyspace.
-const SHOWN: &str = "default";
+const REFERENCE_KEYSPACE: &str = "default";
 
 /// Builds the cluster view, including the events after `events_since`.
 pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
@@ -29,19 +29,20 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
         return blank_view(node, events_since);
     };
     let layout = &cluster.layout;
-    let shown = layout.keyspace(SHOWN).expect("every layout has the default keyspace");
-    let mut nodes = node_views(node, &cluster, shown.n);
+    let reference =
+        layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
+    let mut nodes = node_views(node, &cluster, reference.n);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
-    let present = presence::present(node, &cluster, up);
+    let present = presence::member_status(node, &cluster, up);
     let ours = layout_ref(layout);
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && n.layout.as_ref() == Some(&ours));
-    let seen = Nodes::new(&present);
+    let seen = NodeStatesView::new(&present);
     let of_keyspace = |keyspace| {
         let partitions = availability::partitions(&cluster.history, keyspace);
-        let services = partitions.map(|partition| partition.service(&seen));
+        let services = partitions.map(|partition| partition.availability(&seen));
         (keyspace, summary::margins(keyspace, services))
     };
     let keyspaces: Vec<(&Keyspace, Margins)> =
@@ -49,7 +50,7 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
     let members = members(&nodes, &present);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summaries(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
-    let verdict = summary::verdict(&members, &keyspaces);
+    let verdict = summary::summarize(&members, &keyspaces);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -57,8 +58,8 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(with_hot(with_stuck(wire_verdict(verdict), &ops), &nodes)),
-        live_copies: copies(&cluster.history, shown, &present.up).into(),
+        verdict: Some(with_hot_key(with_stalled_operation(wire_verdict(verdict), &ops), &nodes)),
+        live_copies: live_copies(&cluster.history, reference, &present.up).into(),
         keyspaces: keyspace_views(&keyspaces),
         nodes,
         events: node.events.since(events_since),
@@ -118,14 +119,14 @@ fn blank_view(node: &Node, events_since: u64) -> ClusterView {
 
 fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
     let layout = &cluster.layout;
-    let (copies, fair) = (layout.copies(n), layout.fair_ratio(n));
+    let (copies, fair) = (layout.copies(n), layout.fair_shares(n));
     let all = f64::from(layout.partitions()) * f64::from(n);
-    let heard = all_heard(node, cluster);
-    let told = all_told(&heard);
+    let member_stats = collect_member_stats(node, cluster);
+    let lag_reports = collect_lag_reports(&member_stats);
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let placed = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
-    parties(cluster)
+    members_and_leaving(cluster)
         .iter()
         .zip(placed)
         .map(|(member, (copies, fair))| {
@@ -144,10 +145,10 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
                 None => own_view(node, cluster, placed),
                 Some(peer) => peer_view(node, cluster, peer, placed),
             };
-            let lag = Some(wire_lag(lag::reckon(member.uid, &told)));
+            let lag = Some(wire_lag(lag::estimate(member.uid, &lag_reports)));
             let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
             let membership = membership_of(cluster, member.uid).into();
-            let seen_by = seen_by(member.uid, &heard);
+            let seen_by = seen_by(member.uid, &member_stats);
             NodeView { lag, seen_by, membership, draining, ..view }
         })
         .collect()
@@ -155,7 +156,7 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
 
 /// Returns the members of the newest layout, followed by the leaving nodes, which that layout no
 /// longer lists.
-fn parties(cluster: &Cluster) -> Vec<Member> {
+fn members_and_leaving(cluster: &Cluster) -> Vec<Member> {
     let layout = &cluster.layout;
     let leaving = cluster.history.members().into_iter();
     let leaving = leaving.filter(|member| layout.member(member.uid).is_none());
@@ -172,54 +173,66 @@ fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
 }
 
 /// A member's ID and name, with its latest statistics and their timestamp if they are recent.
-type Heard = (Uid, String, Option<(NodeStats, u64)>);
+type MemberStats = (Uid, String, Option<(NodeStats, u64)>);
 
-fn all_heard(node: &Node, cluster: &Cluster) -> Vec<Heard> {
-    let members = parties(cluster).into_iter();
-    let heard = members.map(|member| {
+fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
+    let members = members_and_leaving(cluster).into_iter();
+    let member_stats = members.map(|member| {
         let stats = match cluster.peers.get(&member.uid) {
             None => Some((node.status(), clock::now_ms())),
             Some(peer) => peer.stats(),
         };
         (member.uid, member.name, stats)
     });
-    heard.collect()
+    member_stats.collect()
 }
 
 /// Extracts from each member's recent statistics what it knows about the other members' replication
 /// lag.
-fn all_told(heard: &[Heard]) -> Vec<(Uid, String, Option<Told>)> {
-    let of = |(uid, name, stats): &Heard| {
-        (*uid, name.clone(), stats.as_ref().map(|(it, at_ms)| told(&it.hints, &it.checks, *at_ms)))
+fn collect_lag_reports(member_stats: &[MemberStats]) -> Vec<(Uid, String, Option<LagReport>)> {
+    let to_report = |(uid, name, stats): &MemberStats| {
+        (
+            *uid,
+            name.clone(),
+            stats.as_ref().map(|(it, at_ms)| to_lag_report(&it.hints, &it.checks, *at_ms)),
+        )
     };
-    heard.iter().map(of).collect()
+    member_stats.iter().map(to_report).collect()
 }
 
 fn wire_lag(lag: Lag) -> v1::Lag {
-    let Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing } = lag;
+    let Lag {
+        since_ms,
+        keys,
+        bytes,
+        exceeds_hints: more,
+        unresponsive: unheard,
+        checked_at_ms,
+        differing,
+    } = lag;
     let checked_at_ms = checked_at_ms.unwrap_or(0);
     v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
 }
 
 /// Returns every other member's liveness state for `target`. The state is unknown for a member that
 /// has not reported recently.
-fn seen_by(target: Uid, heard: &[Heard]) -> Vec<SeenBy> {
-    let others = heard.iter().filter(|(uid, ..)| *uid != target);
-    let say = |(_, name, stats): &Heard| {
+fn seen_by(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
+    let others = member_stats.iter().filter(|(uid, ..)| *uid != target);
+    let to_seen_by = |(_, name, stats): &MemberStats| {
         let mut opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
         let opinion = opinions.find(|opinion| opinion.uid[..] == target.to_bytes());
         let unknown = SeenBy { state: NodeState::Unknown.into(), ..Default::default() };
-        let said = opinion.map_or(unknown, |opinion| SeenBy {
+        let reported = opinion.map_or(unknown, |opinion| SeenBy {
             state: opinion.state,
             since_ms: opinion.since_ms,
             linked: opinion.linked,
             ..Default::default()
         });
-        SeenBy { node: name.clone(), ..said }
+        SeenBy { node: name.clone(), ..reported }
     };
-    let mut said: Vec<SeenBy> = others.map(say).collect();
-    said.sort_by(|a, b| a.node.cmp(&b.node));
-    said
+    let mut reported: Vec<SeenBy> = others.map(to_seen_by).collect();
+    reported.sort_by(|a, b| a.node.cmp(&b.node));
+    reported
 }
 
 fn own_view(node: &Node, cluster: &Cluster, placed: NodeView) -> NodeView {
@@ -238,8 +251,8 @@ fn own_view(node: &Node, cluster: &Cluster, placed: NodeView) -> NodeView {
 
 fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> NodeView {
     let health = peer.health();
-    let opinion = node.opinions.of(peer.uid);
-    let state = opinion.state.settled();
+    let opinion = node.liveness.get(peer.uid);
+    let state = opinion.state.suspect_as_up();
     let why = match (state, opinion.linked) {
         (State::Up, true) => String::new(),
         (State::Up, false) => format!("{} has no connection to it: {}", node.name(), health.why),
@@ -267,24 +280,26 @@ fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> N
 }
 
 /// Collects the member names by condition, as input for the health summary.
-fn members(nodes: &[NodeView], present: &Present) -> Members {
-    let those = |is_so: &dyn Fn(Uid) -> bool| {
+fn members(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
+    let names_where = |predicate: &dyn Fn(Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
-        let up = up.filter(|(_, uid)| present.up.contains(uid) && is_so(*uid));
+        let up = up.filter(|(_, uid)| present.up.contains(uid) && predicate(*uid));
         up.map(|(node, _)| node.name.clone()).collect()
     };
-    Members {
+    MemberHealth {
         count: nodes.len(),
-        missing: nodes.iter().filter(|n| n.state() != NodeState::Up).map(missing).collect(),
-        lost_data: those(&|uid| !present.voting.contains(&uid)),
-        full: those(&|uid| present.full.contains(&uid)),
-        drained: those(&|uid| present.drained.contains(&uid) && !is_going(nodes, uid)),
+        missing: nodes.iter().filter(|n| n.state() != NodeState::Up).map(missing_member).collect(),
+        lost_data: names_where(&|uid| !present.read_eligible.contains(&uid)),
+        full: names_where(&|uid| present.full.contains(&uid)),
+        drained: names_where(&|uid| {
+            present.drained.contains(&uid) && !is_stopping_or_leaving(nodes, uid)
+        }),
     }
 }
 
 /// Returns whether a node rejects requests because it is stopping or leaving, in which case the
 /// operator should not be advised to undrain it.
-fn is_going(nodes: &[NodeView], uid: Uid) -> bool {
+fn is_stopping_or_leaving(nodes: &[NodeView], uid: Uid) -> bool {
     let node = nodes.iter().find(|node| node.uid[..] == uid.to_bytes());
     node.is_some_and(|node| {
         let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
@@ -292,11 +307,11 @@ fn is_going(nodes: &[NodeView], uid: Uid) -> bool {
     })
 }
 
-fn missing(view: &NodeView) -> Missing {
-    Missing {
+fn missing_member(view: &NodeView) -> MissingMember {
+    MissingMember {
         name: view.name.clone(),
         for_ms: clock::now_ms().saturating_sub(view.since_ms),
-        known: view.state() == NodeState::Down && view.stats.is_some(),
+        was_seen: view.state() == NodeState::Down && view.stats.is_some(),
     }
 }
 
@@ -308,8 +323,8 @@ fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
         puts_fail: margins.puts_fail,
         no_margin: margins.no_margin,
         by_fallbacks: margins.by_fallbacks,
-        margin: Some(margins.least.1),
-        margin_partition: margins.least.0,
+        margin: Some(margins.worst_partition.1),
+        margin_partition: margins.worst_partition.0,
     };
     let mut views: Vec<KeyspaceView> = keyspaces.iter().map(view).collect();
     views.sort_by(|a, b| {
@@ -319,7 +334,7 @@ fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
 }
 
 /// Marks the cluster as degraded if an operation is stalled, even though requests are still served.
-fn with_stuck(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
+fn with_stalled_operation(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
     verdict.headline += &format!("; {} is stalled", op.id);
     if verdict.level() == v1::Level::Ok {
@@ -333,7 +348,7 @@ fn with_stuck(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
 
 /// Marks the cluster as degraded if one key or key group is a node's bottleneck, because adding
 /// nodes would not help.
-fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+fn with_hot_key(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let mut hot = up.filter_map(|node| {
         let hot = node.stats.as_ref()?.hot.as_ref()?;
@@ -342,10 +357,8 @@ fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let Some((name, hot)) = hot.next() else { return verdict };
     let what = if hot.is_group { "group" } else { "key" };
     let percent = hot.share_ratio * 100.0;
-    verdict.headline += &format!(
-        "; {name} has a hot {what} in {}: {percent:.0}% of its requests",
-        hot.keyspace
-    );
+    verdict.headline +=
+        &format!("; {name} has a hot {what} in {}: {percent:.0}% of its requests", hot.keyspace);
     if verdict.level() == v1::Level::Ok {
         verdict.set_level(v1::Level::Degraded);
     }
@@ -355,11 +368,11 @@ fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     verdict
 }
 
-fn wire_verdict(verdict: summary::Verdict) -> Verdict {
-    let level = match verdict.level {
-        Level::Ok => v1::Level::Ok,
-        Level::Degraded => v1::Level::Degraded,
-        Level::Critical => v1::Level::Critical,
+fn wire_verdict(verdict: summary::HealthSummary) -> Verdict {
+    let level = match verdict.severity {
+        Severity::Ok => v1::Level::Ok,
+        Severity::Degraded => v1::Level::Degraded,
+        Severity::Critical => v1::Level::Critical,
     };
     Verdict {
         level: level.into(),
@@ -374,21 +387,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_that_stands_still_is_in_the_verdict() {
+    fn stalled_operation_degrades_the_health_summary() {
         let ok = || Verdict {
             level: v1::Level::Ok.into(),
             headline: "all 4 nodes up".into(),
             ..Verdict::default()
         };
         let op = |stuck| OpSummary { id: "op-1".into(), stuck, ..OpSummary::default() };
-        assert_eq!(with_stuck(ok(), &[op(None)]), ok());
-        let verdict = with_stuck(ok(), &[op(Some(v1::Stuck::default()))]);
+        assert_eq!(with_stalled_operation(ok(), &[op(None)]), ok());
+        let verdict = with_stalled_operation(ok(), &[op(Some(v1::Stuck::default()))]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
         assert_eq!(verdict.headline, "all 4 nodes up; op-1 is stalled");
         assert!(verdict.next.contains("kvctl ops show op-1"));
     }
     #[test]
-    fn a_group_that_limits_a_node_is_in_the_verdict() {
+    fn hot_key_group_degrades_the_health_summary() {
         let ok = || Verdict { level: v1::Level::Ok.into(), ..Verdict::default() };
         let group = v1::HotGroup {
             keyspace: "events".into(),
@@ -405,11 +418,11 @@ mod tests {
             }),
             ..NodeView::default()
         };
-        assert_eq!(with_hot(ok(), &[node(NodeState::Up, false)]), ok());
-        assert_eq!(with_hot(ok(), &[node(NodeState::Down, true)]), ok());
-        let verdict = with_hot(ok(), &[node(NodeState::Up, true)]);
+        assert_eq!(with_hot_key(ok(), &[node(NodeState::Up, false)]), ok());
+        assert_eq!(with_hot_key(ok(), &[node(NodeState::Down, true)]), ok());
+        let verdict = with_hot_key(ok(), &[node(NodeState::Up, true)]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
-        let said = "; n3 has a hot group in events: 71% of its requests";
-        assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (said, "kvctl hot"));
+        let reported = "; n3 has a hot group in events: 71% of its requests";
+        assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (reported, "kvctl hot"));
     }
 }

@@ -2,16 +2,18 @@
 //! with dead nodes, and the warnings to review before applying it.
 
 use super::Planner;
-use super::amounts::{Moved, Sizes, check_room};
-use super::intent::Intent;
+use super::intent::ResolvedChanges;
+use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
 use kvd_cluster::node::wire::layout_ref;
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::lag::{Evidence, Gap};
-use kvd_core::health::safety::{Loss, least_copies, least_copies_after, loss};
-use kvd_core::health::summary::duration;
+use kvd_core::health::lag::{DataGap, Evidence};
+use kvd_core::health::safety::{
+    DataLoss, estimate_data_loss, min_live_copies, min_live_copies_after,
+};
+use kvd_core::health::summary::format_duration;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Change, Keyspace, Layout};
-use kvd_core::placement::planner::fullest_ppm;
+use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{self, Plan, PlanLoss, PlanNode};
@@ -34,17 +36,17 @@ const FORCE_DATA_LOSS: &str = "data-loss";
 const FORCE_SECOND_MAJORITY: &str = "second-majority";
 
 /// Builds the plan for a change that produces the layout `child`.
-pub(super) fn describe(
+pub(super) fn build_plan(
     planner: &Planner,
-    (cluster, sizes): (&Cluster, Sizes),
-    intent: &Intent,
+    (cluster, sizes): (&Cluster, SizeEstimates),
+    intent: &ResolvedChanges,
     changes: Vec<v1::Change>,
     child: &Layout,
 ) -> Result<Plan, Failure> {
     let layout = &cluster.layout;
     let hash: [u8; 32] = Sha256::digest(child.encode()).into();
     let sizes = sizes.with_newcomers(&intent.disks);
-    let moved = Moved::between(layout, child, &sizes);
+    let moved = DataMovement::between(layout, child, &sizes);
     let nodes = plan_nodes(cluster, child, &moved, &sizes);
     let mut lines = intent.lines.clone();
     let copies_moved = moved.arriving.values().map(|copies| u64::from(*copies)).sum();
@@ -55,13 +57,13 @@ pub(super) fn describe(
         lines.clear(); // nothing would change
     }
     let bytes_moved = moved.bytes.values().sum();
-    let rate = planner.moves.rate_in_force();
-    let most = moved.bytes.values().max().copied().unwrap_or(0);
+    let rate = planner.moves.rate_limit();
+    let max_bytes = moved.bytes.values().max().copied().unwrap_or(0);
     let seconds = match moved.transitions {
         0 => 0,
-        _ => most.checked_div(rate).unwrap_or(0) + TRANSITION_SECONDS,
+        _ => max_bytes.checked_div(rate).unwrap_or(0) + TRANSITION_SECONDS,
     };
-    let (losses, mut warnings) = losses(&planner.node, cluster, intent, child);
+    let (losses, mut warnings) = data_losses(&planner.node, cluster, intent, child);
     let dropped = intent.changes.iter().filter_map(|change| match change {
         Change::DropKeyspace(id) => layout.keyspace_by_id(*id),
         _ => None,
@@ -71,31 +73,42 @@ pub(super) fn describe(
     let loses = !losses.is_empty() || !dropped.is_empty();
     warnings.extend(dropped);
     let mut forces = if loses { vec![FORCE_DATA_LOSS.to_owned()] } else { Vec::new() };
-    let undecided = without_majority(cluster, intent, child, &presence::up(&planner.node, cluster));
+    let undecided = lost_majority_warnings(
+        cluster,
+        intent,
+        child,
+        &presence::up_members(&planner.node, cluster),
+    );
     if !undecided.is_empty() {
         forces.push(FORCE_SECOND_MAJORITY.to_owned());
         warnings.extend(undecided);
     }
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
-    check_room(cluster, child, &moved, &sizes)?;
+    check_disk_space(cluster, child, &moved, &sizes)?;
     let gets_full = |it: &&PlanNode| it.copies_in > 0 && it.disk_ratio_after > DISK_HIGH_RATIO;
     for node in nodes.iter().filter(gets_full) {
         let percent = node.disk_ratio_after * 100.0;
         warnings.push(format!("{}'s disk would be {percent:.0}% full", node.node));
     }
-    let shown = child.keyspaces().values().map(|keyspace| keyspace.n).max().unwrap_or(1);
+    let max_n = child.keyspaces().values().map(|keyspace| keyspace.n).max().unwrap_or(1);
     let fullest = |spread| {
-        let ppm = fullest_ppm(child.members(), shown, child.partition_bits(), spread);
+        let ppm = max_imbalance_ppm(child.members(), max_n, child.partition_bits(), spread);
         ppm.map_or(0.0, |ppm| ppm as f64 / 1e6)
     };
     let zones: BTreeSet<&String> = child.members().iter().map(|member| &member.zone).collect();
     let more_zones = zones.len() > usize::from(child.spread());
     let zones_now: BTreeSet<&String> = layout.members().iter().map(|it| &it.zone).collect();
-    let spread = shown.min(child.spread());
-    let asks_for = |change: &Change| matches!(change, Change::Spread(_));
-    if zones.len() < spread.into() && intent.changes.iter().any(asks_for) {
-        let why = format!("the requested spread is {spread} zones, but the cluster has only {}", zones.len());
-        return Err(errors::plan_refused(why, "add nodes in more zones first, or choose a smaller spread"));
+    let spread = max_n.min(child.spread());
+    let is_spread_change = |change: &Change| matches!(change, Change::Spread(_));
+    if zones.len() < spread.into() && intent.changes.iter().any(is_spread_change) {
+        let why = format!(
+            "the requested spread is {spread} zones, but the cluster has only {}",
+            zones.len()
+        );
+        return Err(errors::plan_rejected(
+            why,
+            "add nodes in more zones first, or choose a smaller spread",
+        ));
     }
     if zones.len() < zones_now.len().min(spread.into()) {
         let left = zones.len();
@@ -117,10 +130,10 @@ pub(super) fn describe(
             false => "rebalancing is paused; applying this plan resumes it".into(),
         });
     }
-    let (up, history) = (presence::up(&planner.node, cluster), &cluster.history);
-    let live_now = least_copies(history, &up, &[]);
-    let live = least_copies(history, &up, &intent.dead);
-    let live = live.min(least_copies_after(history, child, &up, &intent.dead));
+    let (up, history) = (presence::up_members(&planner.node, cluster), &cluster.history);
+    let live_now = min_live_copies(history, &up, &[]);
+    let live = min_live_copies(history, &up, &intent.dead);
+    let live = live.min(min_live_copies_after(history, child, &up, &intent.dead));
     Ok(Plan {
         digest: hash[..16].to_vec().into(),
         base: Some(layout_ref(layout)),
@@ -142,7 +155,7 @@ pub(super) fn describe(
         min_live_copies: live.min(live_now),
         min_live_copies_now: live_now,
         disk_peak_ratio: peak,
-        zones_distinct: is_spread(child),
+        zones_distinct: meets_zone_spread(child),
         spread: child.spread().into(),
         fullest_ratio: fullest(child.spread()),
         fullest_ratio_next: if more_zones { fullest(child.spread() + 1) } else { 0.0 },
@@ -153,7 +166,12 @@ pub(super) fn describe(
     })
 }
 
-fn plan_nodes(cluster: &Cluster, child: &Layout, moved: &Moved, sizes: &Sizes) -> Vec<PlanNode> {
+fn plan_nodes(
+    cluster: &Cluster,
+    child: &Layout,
+    moved: &DataMovement,
+    sizes: &SizeEstimates,
+) -> Vec<PlanNode> {
     let layout = &cluster.layout;
     let copies = |layout: &Layout, uid: Uid| -> u32 {
         let Some(slot) = layout.slot(uid) else { return 0 };
@@ -173,7 +191,7 @@ fn plan_nodes(cluster: &Cluster, child: &Layout, moved: &Moved, sizes: &Sizes) -
         let (before, after) = (copies(layout, uid) * finer, copies(child, uid));
         let disk = sizes.disks.get(&uid).filter(|(total, _)| *total > 0);
         let (held, holds) = (sizes.held_by(uid, layout), sizes.held_by(uid, child));
-        let grows = sizes.on_disk(holds.saturating_sub(held));
+        let grows = sizes.disk_bytes_for(holds.saturating_sub(held));
         let fair = is.map_or(0.0, |_| fair_ratio(child, uid));
         nodes.push(PlanNode {
             node: member.name.clone(),
@@ -203,7 +221,7 @@ fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
     let Some(slot) = layout.slot(uid) else { return 0.0 };
     let (mut fair, mut total) = (0.0, 0.0);
     for (n, table) in layout.tables() {
-        let share = layout.fair_ratio(*n)[usize::from(slot)];
+        let share = layout.fair_shares(*n)[usize::from(slot)];
         fair += share.num as f64 / share.den as f64;
         total += (table.partitions() * usize::from(*n)) as f64;
     }
@@ -211,7 +229,7 @@ fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
 }
 
 /// Returns whether the replicas of every partition span the required number of zones.
-fn is_spread(layout: &Layout) -> bool {
+fn meets_zone_spread(layout: &Layout) -> bool {
     let zones: BTreeSet<&String> = layout.members().iter().map(|member| &member.zone).collect();
     layout.tables().keys().all(|n| {
         let must = usize::from((*n).min(layout.spread())).min(zones.len());
@@ -225,23 +243,23 @@ fn is_spread(layout: &Layout) -> bool {
 /// Computes the data lost with the dead nodes. Data is at risk where too few replicas remain to
 /// cover every write acknowledged by W replicas, and where all remaining replicas are known to be
 /// behind.
-fn losses(
+fn data_losses(
     node: &Node,
     cluster: &Cluster,
-    intent: &Intent,
+    intent: &ResolvedChanges,
     child: &Layout,
 ) -> (Vec<PlanLoss>, Vec<String>) {
     let (mut losses, mut warnings, mut is_ahead) = (Vec::new(), Vec::new(), false);
     if intent.dead.is_empty() {
         return (losses, warnings);
     }
-    let present = presence::present(node, cluster, presence::up(node, cluster));
+    let present = presence::member_status(node, cluster, presence::up_members(node, cluster));
     let dead = intent.dead.iter().copied().collect();
     let names = cluster.names_of(&intent.dead).join(", ");
     let keyspaces = cluster.layout.keyspaces().values();
     for keyspace in keyspaces.filter(|it| child.keyspace_by_id(it.id()).is_some()) {
-        let Loss { gone, thin, ahead } =
-            loss(&cluster.history, keyspace.id(), &present, &dead, &intent.gaps);
+        let DataLoss { without_copy: gone, below_quorum: thin, missing_writes: ahead } =
+            estimate_data_loss(&cluster.history, keyspace.id(), &present, &dead, &intent.gaps);
         is_ahead |= ahead > 0;
         if gone + thin + ahead > 0 {
             if gone > 0 {
@@ -270,16 +288,16 @@ fn losses(
         }
     }
     if is_ahead {
-        warnings.extend(gaps_in_words(cluster, &intent.gaps));
+        warnings.extend(sync_gap_warnings(cluster, &intent.gaps));
     }
     (losses, warnings)
 }
 
 /// Returns a warning for each linearizable keyspace in which some partitions have no majority of
 /// replicas that are up and not declared dead.
-fn without_majority(
+fn lost_majority_warnings(
     cluster: &Cluster,
-    intent: &Intent,
+    intent: &ResolvedChanges,
     child: &Layout,
     up: &BTreeSet<Uid>,
 ) -> Vec<String> {
@@ -289,7 +307,7 @@ fn without_majority(
     let layout = &cluster.layout;
     let keyspaces = layout.keyspaces().values().filter(|it| it.is_linearizable());
     let keyspaces = keyspaces.filter(|it| child.keyspace_by_id(it.id()).is_some());
-    let in_words = |keyspace: &Keyspace| {
+    let to_warning = |keyspace: &Keyspace| {
         let is_left = |uid: Uid| up.contains(&uid) && !intent.dead.contains(&uid);
         let has_majority = |partition: &u32| {
             let replicas = layout.replicas(keyspace.n, *partition);
@@ -304,28 +322,33 @@ fn without_majority(
             )
         })
     };
-    keyspaces.filter_map(in_words).collect()
+    keyspaces.filter_map(to_warning).collect()
 }
 
 /// Returns one warning per dead node, stating when the other nodes were last in sync with it.
-fn gaps_in_words(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), Gap>) -> Vec<String> {
+fn sync_gap_warnings(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), DataGap>) -> Vec<String> {
     let now_ms = clock::now_ms();
-    let mut of_each: BTreeMap<Uid, Vec<(Uid, Gap)>> = BTreeMap::new();
+    let mut of_each: BTreeMap<Uid, Vec<(Uid, DataGap)>> = BTreeMap::new();
     for ((of, dead), gap) in gaps {
         of_each.entry(*dead).or_default().push((*of, *gap));
     }
-    let in_words = |(dead, mut gaps): (Uid, Vec<(Uid, Gap)>)| {
+    let to_warning = |(dead, mut gaps): (Uid, Vec<(Uid, DataGap)>)| {
         let dead = cluster.name_of(dead);
         gaps.sort_by_key(|(of, gap)| (gap.matched_at_ms, *of)); // oldest sync first
-        let one = |(of, gap): &(Uid, Gap)| match (gap.matched_at_ms, gap.by) {
+        let one = |(of, gap): &(Uid, DataGap)| match (gap.matched_at_ms, gap.evidence) {
             (Some(at_ms), _) => {
-                let ago = duration(now_ms.saturating_sub(at_ms));
+                let ago = format_duration(now_ms.saturating_sub(at_ms));
                 format!("{} was last verified in sync with {dead} {ago} ago", cluster.name_of(*of))
             }
-            (None, Evidence::Silence) => {
-                format!("{} has received nothing from {dead} since it started", cluster.name_of(*of))
+            (None, Evidence::NoReport) => {
+                format!(
+                    "{} has received nothing from {dead} since it started",
+                    cluster.name_of(*of)
+                )
             }
-            (None, _) => format!("{} has not yet been verified in sync with {dead}", cluster.name_of(*of)),
+            (None, _) => {
+                format!("{} has not yet been verified in sync with {dead}", cluster.name_of(*of))
+            }
         };
         let known: Vec<String> = gaps.iter().take(GAPS_SHOWN).map(one).collect();
         let more = match gaps.len().saturating_sub(GAPS_SHOWN) {
@@ -338,5 +361,5 @@ fn gaps_in_words(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), Gap>) -> Vec<Str
         };
         format!("{}{more}: writes that only {dead} {since} will be lost", known.join(", "))
     };
-    of_each.into_iter().map(in_words).collect()
+    of_each.into_iter().map(to_warning).collect()
 }

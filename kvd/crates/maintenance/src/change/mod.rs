@@ -9,16 +9,16 @@
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `ops` | Tracking the progress of applied plans |
 
-mod amounts;
 mod effects;
 mod intent;
 pub mod ops;
 pub mod plans;
+mod sizes;
 
-pub use amounts::here as sizes_here;
+pub use sizes::local_sizes as sizes_here;
 
-use crate::rebalance::Moves;
-use crate::repair::scheduler::Repair;
+use crate::rebalance::Rebalancer;
+use crate::repair::scheduler::RepairScheduler;
 use kvd_cluster::node::Node;
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub struct Planner {
     /// This node.
     pub node: Arc<Node>,
     /// The rebalancer, which knows the transfers in progress.
-    pub moves: Arc<Moves>,
+    pub moves: Arc<Rebalancer>,
     /// The repair scheduler, which knows which replicas are out of sync.
-    pub repair: Arc<Repair>,
+    pub repair: Arc<RepairScheduler>,
 }

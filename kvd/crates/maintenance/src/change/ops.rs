@@ -1,12 +1,12 @@
 //! Operations, which are applied plans, and their progress. Any node can compute the progress from
 //! its layout history and the transfer status that it requests from the members.
 
-use crate::rebalance::{ATTENTION_AFTER, Moves};
+use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_id, layout_ref};
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::placement::history::{History, Progress};
+use kvd_core::placement::history::{History, TransitionProgress};
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
@@ -19,49 +19,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Returns the operation metadata stored in a layout, if an operation created it.
-fn note_in(layout: &Layout) -> Option<Note> {
-    (!layout.note().is_empty()).then(|| note_of(layout.note()))
+fn note_from_layout(layout: &Layout) -> Option<Note> {
+    (!layout.note().is_empty()).then(|| decode_note(layout.note()))
 }
 
 /// Decodes the operation metadata stored in a layout.
-pub fn note_of(bytes: &[u8]) -> Note {
+pub fn decode_note(bytes: &[u8]) -> Note {
     Note::decode(bytes).unwrap_or_default() // metadata from a newer release may not decode
 }
 
 /// Returns the ID of the operation that created this layout.
-pub fn name_of(id: LayoutId) -> String {
+pub fn operation_id(id: LayoutId) -> String {
     format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
 
 /// Looks up an operation's layout ID and metadata by its generated ID or its client-supplied ID.
-pub fn note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
+pub fn find_note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
     let cluster = node.cluster()?;
     let mut all = all_notes(&cluster.history);
-    let is_one = |(id, note): &(LayoutId, Note)| name_of(*id) == name || note.op_id == name;
-    let found = all.iter().position(is_one);
+    let is_match = |(id, note): &(LayoutId, Note)| operation_id(*id) == name || note.op_id == name;
+    let found = all.iter().position(is_match);
     Ok(found.map(|at| all.swap_remove(at)))
 }
 
 fn all_notes(history: &History) -> Vec<(LayoutId, Note)> {
     let open = history.layouts().iter();
-    let open = open.filter_map(|layout| Some((layout.id(), note_in(layout)?)));
+    let open = open.filter_map(|layout| Some((layout.id(), note_from_layout(layout)?)));
     let past = history.settled().values().flat_map(|settled| &settled.past);
     let past = past.filter(|past| !past.note.is_empty());
-    let past = past.map(|past| (past.id, note_of(&past.note)));
+    let past = past.map(|past| (past.id, decode_note(&past.note)));
     open.chain(past).collect()
 }
 
 /// Returns the operation with this ID, if it is known.
-pub async fn find(moves: &Arc<Moves>, name: &str) -> Result<Option<Op>, Failure> {
+pub async fn find(moves: &Arc<Rebalancer>, name: &str) -> Result<Option<Op>, Failure> {
     let reply = list(moves, name).await?;
     Ok(reply.ops.into_iter().next())
 }
 
 /// Lists operations, after pausing, resuming or throttling all rebalancing if the request asks for
 /// it.
-pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply, Failure> {
+pub async fn handle(moves: &Arc<Rebalancer>, request: OpsRequest) -> Result<OpsReply, Failure> {
     let node = &moves.node;
-    if !request.op.is_empty() && note(node, &request.op)?.is_none() {
+    if !request.op.is_empty() && find_note(node, &request.op)?.is_none() {
         return Err(errors::op_unknown(&request.op));
     }
     let (paused, rate) = match request.action() {
@@ -70,15 +70,15 @@ pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply,
         OpsAction::Resume => (Some(false), None),
         OpsAction::Throttle => (None, Some(request.bytes_per_second.unwrap_or(0))),
     };
-    let steers = paused.is_some() || rate.is_some();
+    let is_command = paused.is_some() || rate.is_some();
     // Ignore a command that names a finished operation, because it would affect other or future
     // operations instead. A command without a name is meant to apply to those too.
-    let ordered = |history: &History| {
-        let moves = request.op.is_empty() || is_under_way(history, &request.op);
+    let apply_command = |history: &History| {
+        let moves = request.op.is_empty() || is_in_progress(history, &request.op);
         Ok(moves.then(|| history.with_control(paused, rate)))
     };
-    if steers && exchange::grow(node, ordered).await? {
-        exchange::tell_all(node).await;
+    if is_command && exchange::update_history(node, apply_command).await? {
+        exchange::push_to_peers(node).await;
         let text = match (paused, rate) {
             (Some(true), _) => "rebalancing paused".to_owned(),
             (Some(false), _) => "rebalancing resumed".to_owned(),
@@ -91,11 +91,11 @@ pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply,
 }
 
 /// Returns whether the named operation, or the operation that cancels it, is still in progress.
-fn is_under_way(history: &History, name: &str) -> bool {
+fn is_in_progress(history: &History, name: &str) -> bool {
     let notes = all_notes(history);
-    let is_one = |(id, note): &&(LayoutId, Note)| name_of(*id) == name || note.op_id == name;
-    let Some((id, _)) = notes.iter().find(is_one) else { return false };
-    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == name_of(*id));
+    let is_match = |(id, note): &&(LayoutId, Note)| operation_id(*id) == name || note.op_id == name;
+    let Some((id, _)) = notes.iter().find(is_match) else { return false };
+    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == operation_id(*id));
     match cancelled_by {
         Some((by, _)) => is_open(history, *by),
         None => is_open(history, *id),
@@ -111,61 +111,62 @@ fn is_open(history: &History, id: LayoutId) -> bool {
 
 /// Returns whether a layout's transition is complete. The newest layout is complete only once it is
 /// settled, which means that every node knows it and no other layout is active.
-fn is_done(history: &History, id: LayoutId, progress: &Progress) -> bool {
-    history.settled().contains_key(&id) || (progress.is_over() && id != history.head().id())
+fn is_done(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
+    history.settled().contains_key(&id) || (progress.is_complete() && id != history.head().id())
 }
 
 /// The number of copies that each node has fetched for each layout, as last reported.
-type AllFetched = BTreeMap<(LayoutId, Uid), f64>;
+type FetchedCopies = BTreeMap<(LayoutId, Uid), f64>;
 
-fn fetched(node: &Node, cluster: &Cluster) -> AllFetched {
+fn collect_fetched(node: &Node, cluster: &Cluster) -> FetchedCopies {
     let own = [(node.uid, node.status().fetched)];
     let others = cluster.peers.values().map(|peer| {
         // Use the last heartbeat regardless of its age, because fetched copies stay fetched.
         let stats = peer.health().beat.and_then(|(beat, _)| beat.stats);
         (peer.uid, stats.map(|stats| stats.fetched).unwrap_or_default())
     });
-    let told = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
+    let reports = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
         let one = move |it: Fetched| Some(((layout_id(&it.layout_id)?, uid), it.copies));
         fetched.into_iter().filter_map(one)
     });
-    told.collect()
+    reports.collect()
 }
 
-fn progress(history: &History, fetched: &AllFetched) -> Vec<Progress> {
+fn progress(history: &History, fetched: &FetchedCopies) -> Vec<TransitionProgress> {
     history.progress(|layout, uid| fetched.get(&(layout, uid)).copied().unwrap_or(0.0))
 }
 
-async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
+async fn list(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     let cluster = node.cluster()?;
     let history = Arc::clone(&cluster.history);
-    let fetched = fetched(node, &cluster);
+    let fetched = collect_fetched(node, &cluster);
     let all = blocking::spawn(move || progress(&history, &fetched));
-    let all = all.await.map_err(|_| errors::internal("failed to compute the progress of operations"))?;
+    let all =
+        all.await.map_err(|_| errors::internal("failed to compute the progress of operations"))?;
     let surveyed = match cluster.history.is_settled() {
         true => Vec::new(),
-        false => ask_all(moves, &cluster).await,
+        false => collect_transfer_status(moves, &cluster).await,
     };
     let mut ops: Vec<Op> = Vec::new();
-    let cancelled = cancelled(&cluster.history);
+    let cancelled = cancellation_times(&cluster.history);
     for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
-        let Some(note) = note_in(layout) else { continue };
-        let mut op = begin(moves, (layout.id(), layout.depth()), &note, &cancelled);
-        running(&cluster, layout, counts, &surveyed, &mut op);
+        let Some(note) = note_from_layout(layout) else { continue };
+        let mut op = op_from_note(moves, (layout.id(), layout.depth()), &note, &cancelled);
+        fill_progress(&cluster, layout, counts, &surveyed, &mut op);
         ops.push(op);
     }
     for (id, settled) in cluster.history.settled() {
         for past in settled.past.iter().filter(|past| !past.note.is_empty()) {
-            let note = note_of(&past.note);
-            let mut op = begin(moves, (past.id, past.depth), &note, &cancelled);
+            let note = decode_note(&past.note);
+            let mut op = op_from_note(moves, (past.id, past.depth), &note, &cancelled);
             if op.ended_at_ms == 0 {
                 op.ended_at_ms = past.ended_at_ms;
             }
             ops.push(op);
         }
         // The operation that created the settled layout is also complete.
-        let name = name_of(*id);
+        let name = operation_id(*id);
         for op in ops.iter_mut().filter(|op| op.id == name) {
             if op.state() != OpState::Cancelled {
                 op.ended_at_ms = settled.at_ms.max(op.at_ms);
@@ -191,24 +192,24 @@ async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
 }
 
 /// Returns the IDs of cancelled operations, with the time of each cancellation.
-fn cancelled(history: &History) -> BTreeMap<String, u64> {
+fn cancellation_times(history: &History) -> BTreeMap<String, u64> {
     let notes = all_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
     notes.map(|(_, note)| (note.cancels, note.at_ms)).collect()
 }
 
-fn begin(
-    moves: &Moves,
+fn op_from_note(
+    moves: &Rebalancer,
     (id, depth): (LayoutId, u64),
     note: &Note,
     cancelled: &BTreeMap<String, u64>,
 ) -> Op {
-    let cancelled_at_ms = cancelled.get(&name_of(id));
+    let cancelled_at_ms = cancelled.get(&operation_id(id));
     let (state, progress) = match cancelled_at_ms {
         Some(_) => (OpState::Cancelled, None),
         None => (OpState::Done, Some(1.0)),
     };
     Op {
-        id: name_of(id),
+        id: operation_id(id),
         ended_at_ms: cancelled_at_ms.copied().unwrap_or(0),
         progress_ratio: progress,
         op_id: note.op_id.clone(),
@@ -217,26 +218,30 @@ fn begin(
         lines: note.lines.clone(),
         state: state.into(),
         layout: Some(LayoutRef { id: id.to_bytes().to_vec().into(), depth }),
-        throttle: moves.rate_in_force(),
+        throttle: moves.rate_limit(),
         ..Op::default()
     }
 }
 
-async fn ask_all(moves: &Moves, cluster: &Cluster) -> Vec<(String, Result<NodeMoves, String>)> {
-    let understand = |answer| match answer {
+async fn collect_transfer_status(
+    moves: &Rebalancer,
+    cluster: &Cluster,
+) -> Vec<(String, Result<NodeMoves, String>)> {
+    let extract = |answer| match answer {
         answer::Body::Moves(moves) => Some(moves),
         _ => None,
     };
     let body = call::Body::Moves(MovesCall {});
-    let answers = survey::ask_parties(&moves.node, cluster, body, || moves.here(), understand);
+    let answers =
+        survey::call_all_members(&moves.node, cluster, body, || moves.local_status(), extract);
     answers.await
 }
 
 /// Fills in the progress of an operation that is still in progress.
-fn running(
+fn fill_progress(
     cluster: &Cluster,
     layout: &Layout,
-    counts: &Progress,
+    counts: &TransitionProgress,
     surveyed: &[(String, Result<NodeMoves, String>)],
     op: &mut Op,
 ) {
@@ -257,12 +262,12 @@ fn running(
         return;
     }
     op.progress_ratio = Some(counts.ratio());
-    let heard = || surveyed.iter().filter_map(|(_, moves)| moves.as_ref().ok());
+    let responses = || surveyed.iter().filter_map(|(_, moves)| moves.as_ref().ok());
     op.unheard =
         surveyed.iter().filter(|(_, moves)| moves.is_err()).map(|(name, _)| name.clone()).collect();
-    op.bytes_per_second = heard().map(|moves| moves.bytes_per_second).sum();
-    op.bytes_done = heard().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
-    let begun = heard().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
+    op.bytes_per_second = responses().map(|moves| moves.bytes_per_second).sum();
+    op.bytes_done = responses().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
+    let begun = responses().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
     let (whole, copies) = begun.fold((0.0, 0.0), |(bytes, copies), it| {
         (bytes + it.bytes_done as f64, copies + it.progress_ratio)
     });
@@ -270,15 +275,15 @@ fn running(
     let total = |copies: u64, done: u64| done.max((bytes_per_copy * copies as f64) as u64);
     op.bytes_total = total(counts.copies, op.bytes_done);
     op.eta_ms = eta_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
-    op.pairs = pairs(cluster, heard());
+    op.pairs = transfer_pairs(cluster, responses());
     for pair in &mut op.pairs {
         pair.bytes_total = total(pair.copies_total, pair.bytes_done);
         pair.eta_ms = eta_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
     }
-    op.stuck = heard().flat_map(|moves| moves.stuck.clone()).collect();
-    dedup(&mut op.stuck);
-    op.nodes = nodes(cluster, layout, counts);
-    let moved_at = heard().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
+    op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
+    dedup_stalls(&mut op.stuck);
+    op.nodes = node_shares(cluster, layout, counts);
+    let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
     let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
     op.needs_attention =
         !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
@@ -290,17 +295,20 @@ fn eta_ms(bytes: u64, per_second: u64) -> u64 {
 }
 
 /// Removes duplicate stall reports, which arise because every node reports the same down node.
-fn dedup(stuck: &mut Vec<Stuck>) {
+fn dedup_stalls(stuck: &mut Vec<Stuck>) {
     let mut seen = BTreeSet::new();
     stuck.retain(|it| {
         seen.insert((it.node.clone(), it.from.clone(), it.step.clone(), it.why.clone()))
     });
 }
 
-fn pairs<'a>(cluster: &Cluster, heard: impl Iterator<Item = &'a NodeMoves>) -> Vec<MovePair> {
+fn transfer_pairs<'a>(
+    cluster: &Cluster,
+    responses: impl Iterator<Item = &'a NodeMoves>,
+) -> Vec<MovePair> {
     let mut pairs: BTreeMap<(String, String), MovePair> = BTreeMap::new();
     let name = |uid: &[u8]| Uid::from_slice(uid).map(|uid| cluster.name_of(uid));
-    for moves in heard {
+    for moves in responses {
         for it in &moves.moves {
             let (from, to) = (name(&it.from_uid).unwrap_or_default(), moves.node.clone());
             let pair = pairs.entry((from.clone(), to.clone())).or_insert_with(|| MovePair {
@@ -334,7 +342,7 @@ fn pairs<'a>(cluster: &Cluster, heard: impl Iterator<Item = &'a NodeMoves>) -> V
     pairs.into_values().collect()
 }
 
-fn nodes(cluster: &Cluster, layout: &Layout, counts: &Progress) -> Vec<MoveNode> {
+fn node_shares(cluster: &Cluster, layout: &Layout, counts: &TransitionProgress) -> Vec<MoveNode> {
     let parent = layout.parents().first();
     let before =
         parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
@@ -352,19 +360,19 @@ fn nodes(cluster: &Cluster, layout: &Layout, counts: &Progress) -> Vec<MoveNode>
     for member in cluster.history.members() {
         let uid = member.uid;
         let (was, will) = (share(before, uid), share(layout, uid));
-        let (all, there) = counts.by_node.get(&uid).copied().unwrap_or((0, 0));
+        let (all, arrived) = counts.by_node.get(&uid).copied().unwrap_or((0, 0));
         let done = if counts.transitions == 0 {
             1.0
         } else {
             counts.closed as f64 / counts.transitions as f64
         };
-        let got = if all == 0 { done } else { there as f64 / all as f64 };
+        let got = if all == 0 { done } else { arrived as f64 / all as f64 };
         nodes.push(MoveNode {
             node: member.name,
             share_before: was,
             share_now: was + (will - was) * got,
             share_after: will,
-            waiting: all - there,
+            waiting: all - arrived,
         });
     }
     nodes.sort_by(|a, b| a.node.cmp(&b.node));
@@ -379,13 +387,13 @@ pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<O
     if history.is_settled() {
         return Vec::new();
     }
-    let (paused, cancelled) = (history.control().paused, cancelled(history));
+    let (paused, cancelled) = (history.control().paused, cancellation_times(history));
     let mut all = Vec::new();
-    let progress = progress(history, &fetched(node, cluster));
+    let progress = progress(history, &collect_fetched(node, cluster));
     for (layout, counts) in history.layouts().iter().zip(progress) {
-        let id = name_of(layout.id());
+        let id = operation_id(layout.id());
         let is_over = is_done(history, layout.id(), &counts) || cancelled.contains_key(&id);
-        let Some(note) = note_in(layout).filter(|_| !is_over) else { continue };
+        let Some(note) = note_from_layout(layout).filter(|_| !is_over) else { continue };
         all.push(OpSummary {
             id,
             line: note.lines.first().cloned().unwrap_or_default(),

@@ -3,8 +3,8 @@
 //! The client stores the plan. A plan identifies its base layout and, through its digest, the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
-use super::amounts::Sizes;
-use super::intent::{self, Intent, quorum_text};
+use super::intent::{self, ResolvedChanges, quorum_text};
+use super::sizes::SizeEstimates;
 use super::{Planner, effects, ops};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::peer::Peer;
@@ -22,12 +22,12 @@ use std::sync::Arc;
 const FORCE_MINORITY: &str = "minority";
 
 /// Creates a plan that describes the effects of the requested changes.
-pub async fn make(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
+pub async fn create(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
     let cluster = planner.node.cluster()?;
-    let intent = intent::understand(planner, &cluster, &request.changes).await?;
-    let child = child(&cluster.history, &intent, Vec::new())?;
-    let sizes = Sizes::ask(&planner.node, &cluster).await;
-    effects::describe(planner, (&cluster, sizes), &intent, request.changes, &child)
+    let intent = intent::resolve(planner, &cluster, &request.changes).await?;
+    let child = child_layout(&cluster.history, &intent, Vec::new())?;
+    let sizes = SizeEstimates::collect(&planner.node, &cluster).await;
+    effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
 }
 
 /// Applies a plan. Requests with the same operation ID take effect only once, even if they are
@@ -35,13 +35,13 @@ pub async fn make(planner: &Planner, request: MakePlanRequest) -> Result<Plan, F
 pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), changes_digest(&request.changes));
-    if let Some(op) = known(planner, &op_id, &digest).await? {
+    if let Some(op) = find_existing(planner, &op_id, &digest).await? {
         return Ok(op);
     }
-    match apply_anew(planner, request).await {
+    match apply_new(planner, request).await {
         Ok(op) => Ok(op),
         // The failure may be due to a concurrent duplicate of this request that succeeded.
-        Err(failure) => known(planner, &op_id, &digest).await.ok().flatten().ok_or(failure),
+        Err(failure) => find_existing(planner, &op_id, &digest).await.ok().flatten().ok_or(failure),
     }
 }
 
@@ -50,16 +50,24 @@ pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
 /// # Errors
 ///
 /// Fails if the ID was already used for different changes.
-async fn known(planner: &Planner, op_id: &str, digest: &[u8]) -> Result<Option<Op>, Failure> {
+async fn find_existing(
+    planner: &Planner,
+    op_id: &str,
+    digest: &[u8],
+) -> Result<Option<Op>, Failure> {
     if op_id.is_empty() {
         return Ok(None);
     }
-    if let Some((id, note)) = ops::note(&planner.node, op_id)?
+    if let Some((id, note)) = ops::find_note(&planner.node, op_id)?
         && !note.changes_digest.is_empty()
         && note.changes_digest[..] != *digest
     {
-        let why = format!("operation ID {op_id} is already used by {}: {}", ops::name_of(id), note.lines.join(", "));
-        return Err(errors::plan_refused(why, "choose a different --op-id"));
+        let why = format!(
+            "operation ID {op_id} is already used by {}: {}",
+            ops::operation_id(id),
+            note.lines.join(", ")
+        );
+        return Err(errors::plan_rejected(why, "choose a different --op-id"));
     }
     ops::find(&planner.moves, op_id).await
 }
@@ -73,25 +81,26 @@ fn changes_digest(changes: &[v1::Change]) -> Vec<u8> {
     hash.finalize()[..16].to_vec()
 }
 
-async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
+async fn apply_new(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     let node = &planner.node;
     let cluster = node.cluster()?;
-    let intent = intent::understand(planner, &cluster, &request.changes).await?;
-    let bare = child(&cluster.history, &intent, Vec::new())?;
-    let sizes = Sizes::ask(node, &cluster).await;
-    let plan = effects::describe(planner, (&cluster, sizes), &intent, request.changes, &bare)?;
+    let intent = intent::resolve(planner, &cluster, &request.changes).await?;
+    let bare = child_layout(&cluster.history, &intent, Vec::new())?;
+    let sizes = SizeEstimates::collect(node, &cluster).await;
+    let plan = effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &bare)?;
     if plan.digest != request.digest {
-        let why = format!("the plan would now produce a different result; the cluster is at ring {}", {
-            plan.base.as_ref().map_or(0, |base| base.depth)
-        });
+        let why =
+            format!("the plan would now produce a different result; the cluster is at ring {}", {
+                plan.base.as_ref().map_or(0, |base| base.depth)
+            });
         return Err(errors::plan_stale(why));
     }
     let forced = |name: &str| request.force.iter().any(|force| force == name);
     if let Some(force) = plan.forces.iter().find(|force| !forced(force)) {
         let why = plan.warnings.join("; ");
-        return Err(errors::plan_refused(why, &format!("to proceed anyway, add --force={force}")));
+        return Err(errors::plan_rejected(why, &format!("to proceed anyway, add --force={force}")));
     }
-    if !forced(FORCE_MINORITY) && !plan.changes.iter().all(only_moves) {
+    if !forced(FORCE_MINORITY) && !plan.changes.iter().all(is_address_change) {
         require_majority(&cluster)?;
     }
     let note = Note {
@@ -104,24 +113,24 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
         cancels: intent.cancels.clone(),
     };
     let base = cluster.layout.id();
-    let made = exchange::commit(node, |history| {
+    let committed = exchange::commit(node, |history| {
         if history.head().id() != base {
             return Err(errors::plan_stale("another change was applied first"));
         }
         // A level may have been activated since the plan was checked.
         intent.require_levels(node)?;
-        child(history, &intent, note.encode_to_vec())
+        child_layout(history, &intent, note.encode_to_vec())
     });
-    let id = made.await?;
+    let id = committed.await?;
     if !intent.cancels.is_empty() {
         // Resume rebalancing, because a paused operation cannot be reverted.
         let resumed = |history: &History| history.with_control(Some(false), None);
         let resume = |history: &History| Ok(history.control().paused.then(|| resumed(history)));
-        exchange::grow(node, resume).await?;
+        exchange::update_history(node, resume).await?;
     }
-    let text = format!("{}: {}", ops::name_of(id), intent.lines.join(", "));
+    let text = format!("{}: {}", ops::operation_id(id), intent.lines.join(", "));
     node.events.add(Level::Ok, text);
-    ops::find(&planner.moves, &ops::name_of(id))
+    ops::find(&planner.moves, &ops::operation_id(id))
         .await?
         .ok_or_else(|| errors::internal("the operation was applied but cannot be found"))
 }
@@ -130,7 +139,7 @@ fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if request.op_id.len() > 64 || !request.op_id.bytes().all(allowed) || request.by.len() > 64 {
         let why = "it must have at most 64 characters from A-Z a-z 0-9 . _ -";
-        return Err(errors::argument("invalid operation ID", why));
+        return Err(errors::invalid_argument("invalid operation ID", why));
     }
     Ok(())
 }
@@ -138,7 +147,7 @@ fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
 /// Returns whether a change only sets a node's address. Such a change needs no majority: stored
 /// data does not depend on it, and if every node restarts at a new address, no majority can form
 /// until the addresses are updated.
-fn only_moves(change: &v1::Change) -> bool {
+fn is_address_change(change: &v1::Change) -> bool {
     let Some(change::Change::Set(set)) = &change.change else { return false };
     set.address.is_some() && set.weight.is_none() && set.zone.is_none()
 }
@@ -150,16 +159,18 @@ fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let ours = cluster.layout.id().to_bytes();
     let agrees = |peer: &&Arc<Peer>| {
-        let names = peer.layout().is_some_and(|layout| layout.id[..] == ours);
-        peer.is_usable() && names && cluster.layout.member(peer.uid).is_some()
+        let is_same_layout = peer.layout().is_some_and(|layout| layout.id[..] == ours);
+        peer.is_usable() && is_same_layout && cluster.layout.member(peer.uid).is_some()
     };
     let agreeing = 1 + cluster.peers.values().filter(agrees).count();
     if 2 * agreeing > all {
         return Ok(());
     }
-    let why = format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
-    let advice = "connect to a node on the majority side, or if no other nodes remain, add --force=minority";
-    Err(errors::plan_refused(why, advice))
+    let why =
+        format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
+    let advice =
+        "connect to a node on the majority side, or if no other nodes remain, add --force=minority";
+    Err(errors::plan_rejected(why, advice))
 }
 
 /// Requires a majority of nodes to be up. This weaker check is for changes that need no plan
@@ -172,36 +183,43 @@ fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
         return Ok(());
     }
     let why = format!("only {up} of {all} nodes are reachable from this node");
-    Err(errors::plan_refused(why, "connect to a node on the majority side, or retry when more nodes are up"))
+    Err(errors::plan_rejected(
+        why,
+        "connect to a node on the majority side, or retry when more nodes are up",
+    ))
 }
 
 /// Encodes the operation metadata for a keyspace that is created without a plan.
-fn note_of_keyspace(keyspace: &Keyspace) -> Vec<u8> {
+fn keyspace_creation_note(keyspace: &Keyspace) -> Vec<u8> {
     let note = Note {
         at_ms: clock::now_ms(),
         lines: vec![format!("+ keyspace {}", quorum_text(keyspace))],
-        undo: vec![intent::wire(change::Change::DropKeyspace(keyspace.name.clone()))],
+        undo: vec![intent::to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
         ..Note::default()
     };
     note.encode_to_vec()
 }
 
-fn child(history: &History, intent: &Intent, note: Vec<u8>) -> Result<Layout, Failure> {
+fn child_layout(
+    history: &History,
+    intent: &ResolvedChanges,
+    note: Vec<u8>,
+) -> Result<Layout, Failure> {
     let base = intent.base.as_ref().map(|(members, tables)| (&members[..], tables));
-    let child = history.head().changed(&intent.changes, note, base);
+    let child = history.head().with_changes(&intent.changes, note, base);
     child.map_err(|error| {
         let advice = match &error {
             LayoutError::NAboveMembers { keyspace, members, .. } => {
-                fewer_copies(history.head(), keyspace, *members as u8) // fewer than N
+                lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
             }
             _ => "revise the plan".to_owned(),
         };
-        errors::plan_refused(error.to_string(), &advice)
+        errors::plan_rejected(error.to_string(), &advice)
     })
 }
 
 /// Returns advice on how to lower a keyspace's N so that it fits a cluster of `nodes` nodes.
-fn fewer_copies(layout: &Layout, keyspace: &str, nodes: u8) -> String {
+fn lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
         return format!("use at most N={nodes}, or add nodes first");
     };
@@ -217,23 +235,23 @@ fn fewer_copies(layout: &Layout, keyspace: &str, nodes: u8) -> String {
 /// Creates a keyspace, and returns once every peer that is up has learned of it.
 pub async fn create_keyspace(
     node: &Arc<Node>,
-    asked: proto::v1::Keyspace,
+    requested: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
-    let keyspace = keyspace_from_wire(asked)?;
+    let keyspace = keyspace_from_wire(requested)?;
     intent::require_keyspace_features(node, &keyspace)?;
     require_majority_up(&*node.cluster()?)?;
-    let note = note_of_keyspace(&keyspace);
-    let made = exchange::commit(node, |history| {
+    let note = keyspace_creation_note(&keyspace);
+    let committed = exchange::commit(node, |history| {
         let change = [Change::CreateKeyspace(keyspace.clone())];
-        let child = history.head().changed(&change, note, None);
+        let child = history.head().with_changes(&change, note, None);
         child.map_err(|error| match error {
             LayoutError::NAboveMembers { members, .. } => {
                 errors::too_few_nodes(&keyspace, members as u8) // fewer than N
             }
-            error => errors::layout_refused(&error),
+            error => errors::layout_rejected(&error),
         })
     });
-    made.await?;
+    committed.await?;
     let depth = node.cluster()?.layout.depth();
     node.events.add(Level::Ok, format!("ring {depth}: keyspace {} created", keyspace.name));
     Ok(keyspace)

@@ -1,22 +1,22 @@
 //! Persists transfer progress so that transfers can resume after a restart. This is only an
 //! optimization and is not needed for correctness.
 
-use super::{Copy, Moves, lock};
+use super::{Rebalancer, Transfer, lock};
 use kvd_cluster::node::wire::layout_id;
 use kvd_core::id::KeyspaceId;
 use prost::Message;
 use proto::token::Token;
 
-const FACT_COPIED: &str = "copied";
+const TRANSFER_PROGRESS_KEY: &str = "copied";
 
 #[derive(Clone, PartialEq, Message)]
-struct Cursors {
+struct TransferCursors {
     #[prost(message, repeated, tag = "1")]
-    all: Vec<Cursor>,
+    all: Vec<TransferCursor>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Cursor {
+struct TransferCursor {
     #[prost(fixed64, tag = "1")]
     keyspace: u64,
     #[prost(uint32, tag = "2")]
@@ -35,14 +35,14 @@ struct Cursor {
     whole: bool,
 }
 
-pub(super) async fn store(moves: &Moves) {
-    let copies = lock(&moves.copies).clone();
+pub(super) async fn save(moves: &Rebalancer) {
+    let copies = lock(&moves.transfers).clone();
     let all = copies.iter().map(|((keyspace, bits, partition, origin), copy)| {
         let (token, key) = match &copy.cursor {
             Some((token, key)) => (token.to_bytes().to_vec(), key.to_vec()),
             None => Default::default(),
         };
-        Cursor {
+        TransferCursor {
             keyspace: keyspace.0,
             bits: *bits,
             partition: *partition,
@@ -50,25 +50,28 @@ pub(super) async fn store(moves: &Moves) {
             token,
             key,
             bytes: copy.bytes,
-            whole: copy.whole,
+            whole: copy.is_fetched,
         }
     });
-    let all = Cursors { all: all.collect() }.encode_to_vec();
-    let _ = moves.node.store.put_fact(FACT_COPIED, all).await; // a storage failure stops the node anyway
+    let all = TransferCursors { all: all.collect() }.encode_to_vec();
+    let _ = moves.node.store.put_node_metadata(TRANSFER_PROGRESS_KEY, all).await; // a storage failure stops the node anyway
 }
 
-pub(super) fn restore(moves: &Moves) {
+pub(super) fn restore(moves: &Rebalancer) {
     // After data loss the cursors may cover records that are gone, so fetch everything again.
-    if !moves.node.vote.is_given() {
+    if !moves.node.read_eligibility.is_eligible() {
         return;
     }
-    let Ok(Some(bytes)) = moves.node.store.fact(FACT_COPIED) else { return };
-    let mut copies = lock(&moves.copies);
-    for it in Cursors::decode(&bytes[..]).unwrap_or_default().all {
+    let Ok(Some(bytes)) = moves.node.store.node_metadata(TRANSFER_PROGRESS_KEY) else { return };
+    let mut copies = lock(&moves.transfers);
+    for it in TransferCursors::decode(&bytes[..]).unwrap_or_default().all {
         let Some(origin) = layout_id(&it.origin) else { continue };
         let token = it.token.first_chunk::<16>().map(|token| Token(u128::from_be_bytes(*token)));
         let id = (KeyspaceId(it.keyspace), it.bits, it.partition, origin);
         let cursor = token.map(|token| (token, it.key.into()));
-        copies.insert(id, Copy { cursor, bytes: it.bytes, whole: it.whole, ..Copy::default() });
+        copies.insert(
+            id,
+            Transfer { cursor, bytes: it.bytes, is_fetched: it.whole, ..Transfer::default() },
+        );
     }
 }

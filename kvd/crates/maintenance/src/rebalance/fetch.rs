@@ -1,8 +1,8 @@
 //! Fetches partitions page by page from existing replicas, and limits the pages that this node
 //! serves.
 
-use super::throttle::Pace;
-use super::{CopyId, Moves, PAGE_RECORDS, lock};
+use super::throttle::AdaptiveThrottle;
+use super::{PAGE_RECORDS, Rebalancer, TransferId, lock};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
@@ -23,20 +23,20 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Maximum number of partitions fetched concurrently.
-const IN_MAX: usize = 2;
+const CONCURRENT_FETCHES_MAX: usize = 2;
 
 /// Timeout for fetching one page, which the source reads from disk.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// While throttled, the interval between checks for a changed rate limit.
-const PAY_STEP: Duration = Duration::from_millis(500);
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before retrying after a page request fails.
-const AGAIN_AFTER: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Fetches partitions in a background task, a few at a time. Does nothing if a fetch task is
 /// already running, in which case a later rebalancing step picks them up.
-pub(super) fn fetch_all(moves: &Arc<Moves>, tasks: Vec<(CopyId, SyncTask)>) {
+pub(super) fn fetch_all(moves: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTask)>) {
     if moves.fetching.swap(true, Ordering::AcqRel) {
         return;
     }
@@ -50,49 +50,52 @@ pub(super) fn fetch_all(moves: &Arc<Moves>, tasks: Vec<(CopyId, SyncTask)>) {
                 // Re-evaluate the task against the current history. Its sources may have been
                 // closed since the list was built, and a long run of rejections would delay the
                 // partitions that can be fetched.
-                if cluster.history.bits() != id.1 {
+                if cluster.history.partition_bits() != id.1 {
                     return; // the partitions were split, so this ID now refers to a different range
                 }
                 let part = [(task.keyspace, task.partition)];
-                let tasks = cluster.history.to_sync_of(node.uid, part);
+                let tasks = cluster.history.sync_tasks_among(node.uid, part);
                 let Some(task) = tasks.into_iter().find(|now| now.origin == task.origin) else {
                     return;
                 };
-                moves.with(id, |copy| copy.running = true);
+                moves.with_transfer(id, |copy| copy.running = true);
                 fetch(&moves, &cluster, id, &task).await;
-                moves.with(id, |copy| copy.running = false);
+                moves.with_transfer(id, |copy| copy.running = false);
             }
         });
-        fetches.buffer_unordered(IN_MAX).for_each(|()| std::future::ready(())).await;
+        fetches
+            .buffer_unordered(CONCURRENT_FETCHES_MAX)
+            .for_each(|()| std::future::ready(()))
+            .await;
         this.fetching.store(false, Ordering::Release);
-        this.look();
+        this.wake();
     });
 }
 
 /// Chooses the node to fetch a partition from, spreading partitions across the candidates. A node
 /// that lost data serves no pages, so it is chosen only if no other candidate is up.
-pub(super) fn source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
+pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
     let others: Vec<Uid> = others.collect();
-    let gives = |peer: &Arc<Peer>| peer.is_usable() && !peer.has_lost_data();
-    let gives = |uid: &Uid| cluster.peers.get(uid).is_some_and(gives);
+    let can_serve = |peer: &Arc<Peer>| peer.is_usable() && !peer.has_lost_data();
+    let can_serve = |uid: &Uid| cluster.peers.get(uid).is_some_and(can_serve);
     let turn = task.partition as usize % others.len().max(1);
     let mut in_turn = others.iter().cycle().skip(turn).take(others.len());
-    in_turn.clone().copied().find(gives).or_else(|| in_turn.next().copied())
+    in_turn.clone().copied().find(can_serve).or_else(|| in_turn.next().copied())
 }
 
 /// Fetches one partition page by page from an existing replica.
-async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTask) {
+async fn fetch(moves: &Rebalancer, cluster: &Arc<Cluster>, id: TransferId, task: &SyncTask) {
     let node = &moves.node;
-    let (first, last) = Token::range(task.partition, cluster.history.bits());
-    let Some(from) = source(node, cluster, task) else {
+    let (first, last) = Token::range(task.partition, cluster.history.partition_bits());
+    let Some(from) = choose_source(node, cluster, task) else {
         // No other replica is left to read from, so the local data is all that exists.
-        moves.with(id, |copy| copy.whole = true);
+        moves.with_transfer(id, |copy| copy.is_fetched = true);
         return;
     };
-    moves.with(id, |copy| copy.from = Some(from));
+    moves.with_transfer(id, |copy| copy.from = Some(from));
     loop {
-        if node.intake.is_stopping() || is_paused(node) {
+        if node.admission.is_stopping() || is_paused(node) {
             return;
         }
         let Ok(now) = node.cluster() else { return };
@@ -100,41 +103,41 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
             return; // the layout that needed this partition is no longer active
         }
         let Some(peer) = now.peers.get(&from) else { return };
-        let cursor = moves.with(id, |copy| copy.cursor.clone());
+        let cursor = moves.with_transfer(id, |copy| copy.cursor.clone());
         let (from_token, after_key) = cursor.unwrap_or((first, Bytes::new()));
-        let ask = ScanCall {
+        let request = ScanCall {
             keyspace: task.keyspace.0,
             from_token: from_token.to_bytes().to_vec().into(),
             after_key,
             to_token: last.to_bytes().to_vec().into(),
             limit: PAGE_RECORDS,
             prefix: Bytes::new(),
-            layout_id: task.under.to_bytes().to_vec().into(),
+            layout_id: task.source_layout.to_bytes().to_vec().into(),
             transfer: true,
             group: None,
             outline: false,
         };
         let until = clock::now() + PAGE_TIMEOUT;
-        let page = match peer.call_on(Lane::Bulk, call::Body::Scan(ask), 0, until).await {
-            Ok(answer::Body::Scan(page)) => keep_page(node, task.keyspace, page).await,
+        let page = match peer.call_on(Lane::Bulk, call::Body::Scan(request), 0, until).await {
+            Ok(answer::Body::Scan(page)) => store_page(node, task.keyspace, page).await,
             Ok(_) => Err("sent an unexpected response type".into()),
             Err(error) if is_busy(&error) => {
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             Err(error) => Err(error.text()),
         };
         match page {
             Ok((bytes, through)) => {
-                moves.note_received(from, bytes);
-                moves.got_on();
-                moves.with(id, |copy| {
+                moves.record_received(from, bytes);
+                moves.record_progress();
+                moves.with_transfer(id, |copy| {
                     copy.bytes += bytes;
-                    copy.whole = through.is_none();
+                    copy.is_fetched = through.is_none();
                     copy.cursor = through.clone();
                     copy.why.clear();
                 });
-                pay(moves, peer, bytes).await;
+                throttle_fetch(moves, peer, bytes).await;
                 if through.is_none() {
                     return;
                 }
@@ -142,13 +145,13 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
             Err(why) => {
                 let now_ms = clock::now_ms();
                 let why = if peer.is_new() { String::new() } else { why };
-                moves.with(id, |copy| {
+                moves.with_transfer(id, |copy| {
                     if copy.why.is_empty() {
                         copy.since_ms = now_ms;
                     }
                     copy.why = why;
                 });
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 return; // the next attempt may choose another source
             }
         }
@@ -157,13 +160,13 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
 
 /// The size of a stored page in bytes, and the position it ends at (`None` at the end of the
 /// partition).
-type PageKept = (u64, Option<(Token, Bytes)>);
+type StoredPage = (u64, Option<(Token, Bytes)>);
 
-async fn keep_page(
+async fn store_page(
     node: &Arc<Node>,
     keyspace: KeyspaceId,
     page: ScanAnswer,
-) -> Result<PageKept, String> {
+) -> Result<StoredPage, String> {
     if page.no_vote {
         return Err("lost data and is not in sync yet".into());
     }
@@ -172,7 +175,8 @@ async fn keep_page(
         bytes += (entry.key.len() + entry.object.len()) as u64;
         let key = Key::new(keyspace, entry.key).map_err(|error| error.to_string())?;
         let object = Object::decode(entry.object);
-        let object = object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
+        let object =
+            object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
         // A record that is partial on the source stays partial here.
         merging.push(node.store.merge(key, object.with_partial(entry.partial)));
     }
@@ -195,26 +199,26 @@ fn is_paused(node: &Node) -> bool {
 
 /// Sleeps for as long as `bytes` take at the current rate limit, which is lowered while client
 /// requests are slow. All of a node's fetches share the limit.
-async fn pay(moves: &Moves, from: &Peer, bytes: u64) {
+async fn throttle_fetch(moves: &Rebalancer, from: &Peer, bytes: u64) {
     let node = &moves.node;
-    let is_busy = node.intake.is_busy() || from.is_busy();
-    let until = lock(&moves.pace).pay(clock::now(), moves.rate_in_force(), is_busy, bytes);
+    let is_busy = node.admission.is_busy() || from.is_busy();
+    let until = lock(&moves.pace).consume(clock::now(), moves.rate_limit(), is_busy, bytes);
     // Sleep in short steps, so that a rate change or a pause takes effect promptly.
-    let ordered = moves.rate_in_force();
-    while clock::now() < until && moves.rate_in_force() == ordered && !is_paused(node) {
-        tokio::time::sleep_until(until.min(clock::now() + PAY_STEP).into()).await;
+    let limit = moves.rate_limit();
+    while clock::now() < until && moves.rate_limit() == limit && !is_paused(node) {
+        tokio::time::sleep_until(until.min(clock::now() + THROTTLE_POLL_INTERVAL).into()).await;
     }
-    if moves.rate_in_force() != ordered {
-        *lock(&moves.pace) = Pace::default();
+    if moves.rate_limit() != limit {
+        *lock(&moves.pace) = AdaptiveThrottle::default();
     }
 }
 
-impl Moves {
+impl Rebalancer {
     /// Returns this node's current fetch rate limit in bytes per second, or 0 if it is unlimited.
-    pub fn rate_in_force(&self) -> u64 {
+    pub fn rate_limit(&self) -> u64 {
         let cluster = self.node.cluster().ok();
-        let ordered = cluster.and_then(|cluster| cluster.history.control().bytes_per_second);
-        ordered.unwrap_or(self.usual_rate)
+        let limit = cluster.and_then(|cluster| cluster.history.control().bytes_per_second);
+        limit.unwrap_or(self.default_rate)
     }
 
     /// Acquires a permit to serve one transfer page.
@@ -222,8 +226,8 @@ impl Moves {
     /// # Errors
     ///
     /// Returns an overload error if no permit is free. The requesting node then retries.
-    pub fn place_out(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let place = Arc::clone(&self.out).try_acquire_owned();
-        place.map_err(|_| errors::overloaded("too many concurrent transfer page requests"))
+    pub fn acquire_outbound_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        let permit = Arc::clone(&self.outbound_permits).try_acquire_owned();
+        permit.map_err(|_| errors::overloaded("too many concurrent transfer page requests"))
     }
 }

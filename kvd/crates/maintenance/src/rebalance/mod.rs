@@ -14,11 +14,11 @@ mod synchronize;
 mod throttle;
 mod verify;
 
-pub use synchronize::may_compare;
+pub use synchronize::check_sync_allowed;
 
-use crate::repair::hints::Hints;
-use crate::repair::merkle_tree::Tree;
-use crate::repair::scrub::Scrub;
+use crate::repair::hints::HintedHandoff;
+use crate::repair::merkle_tree::MerkleTree;
+use crate::repair::scrub::Scrubber;
 use bytes::Bytes;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::peer::Peer;
@@ -27,21 +27,21 @@ use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{History, SyncTask};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
-use progress::Waits;
+use progress::StallTracker;
 use proto::token::Token;
 use proto::v1::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use throttle::Pace;
+use throttle::AdaptiveThrottle;
 use tokio::sync::{Notify, Semaphore};
-use verify::Proofs;
+use verify::Verifications;
 
 /// Polling interval while a layout transition is in progress. `IDLE_POLL_INTERVAL` applies
 /// otherwise.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOOK_SELDOM: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between checks for data that this node should not hold, while no transition is in
 /// progress.
@@ -51,16 +51,16 @@ const SWEEP_EVERY: Duration = Duration::from_secs(300);
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of transfer pages that this node serves concurrently.
-const OUT_MAX: usize = 2;
+const OUTBOUND_PAGES_MAX: usize = 2;
 
 /// Maximum number of records in a transfer page.
 const PAGE_RECORDS: u32 = 1024;
 
 /// Delay before retrying a failed rebalancing step.
-const AGAIN_AFTER: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Minimum interval between checkpoints of the transfer progress.
-const STORE_EVERY: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a leaving node tries to notify a remaining member. It retries every `LEAVE_PAUSE`.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,50 +70,50 @@ const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// The window over which transfer rates are averaged.
-const RATE_OVER: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Identifies a partition transfer by keyspace, partition bits, partition and the layout that
 /// caused it.
-type CopyId = (KeyspaceId, u32, u32, LayoutId);
+type TransferId = (KeyspaceId, u32, u32, LayoutId);
 
 /// The rebalancing state of a node.
-pub struct Moves {
+pub struct Rebalancer {
     /// The node being rebalanced.
     pub node: Arc<Node>,
-    tree: Arc<Tree>,
-    scrub: Arc<Scrub>,
-    hints: Arc<Hints>,
-    wanted: Notify,
+    tree: Arc<MerkleTree>,
+    scrub: Arc<Scrubber>,
+    hints: Arc<HintedHandoff>,
+    wakeup: Notify,
     /// Whether a task is currently fetching partitions.
     fetching: AtomicBool,
     /// Notified when this node has left the cluster, which makes the process exit.
-    gone: Notify,
+    departed: Notify,
     /// The rate limit in bytes per second, unless an operator has overridden it.
-    usual_rate: u64,
-    out: Arc<Semaphore>,
-    copies: Mutex<BTreeMap<CopyId, Copy>>,
-    waits: Mutex<Waits>,
+    default_rate: u64,
+    outbound_permits: Arc<Semaphore>,
+    transfers: Mutex<BTreeMap<TransferId, Transfer>>,
+    waits: Mutex<StallTracker>,
     /// The time, source and size of each recently received page.
     received: Mutex<Vec<(Instant, Uid, u64)>>,
-    pace: Mutex<Pace>,
+    pace: Mutex<AdaptiveThrottle>,
     /// Dropped keyspaces whose data has been completely removed from this node.
     dropped: Mutex<BTreeSet<KeyspaceId>>,
     moved_at_ms: AtomicU64,
     /// The reason why this node cannot hand off its data yet, and when it became blocked.
-    keeps: Mutex<Option<(String, u64)>>,
+    handoff_blocker: Mutex<Option<(String, u64)>>,
     /// The number of verification requests made so far, used to rotate among the peers.
-    turns: AtomicUsize,
-    proofs: Mutex<Proofs>,
+    verification_rounds: AtomicUsize,
+    proofs: Mutex<Verifications>,
 }
 
 /// The progress of one partition transfer.
 #[derive(Clone, Debug, Default)]
-struct Copy {
+struct Transfer {
     from: Option<Uid>,
     /// The position up to which all records have been fetched, inclusive.
     cursor: Option<(Token, Bytes)>,
     bytes: u64,
-    whole: bool,
+    is_fetched: bool,
     synced: bool,
     running: bool,
     /// The reason why the transfer is stalled, if it is. `since_ms` is when the stall began.
@@ -121,12 +121,12 @@ struct Copy {
     since_ms: u64,
 }
 
-impl Moves {
+impl Rebalancer {
     /// Creates the rebalancer for a node. It fetches at most `bytes_per_second` unless an operator
     /// sets another limit.
     pub fn new(
         node: &Arc<Node>,
-        (tree, scrub, hints): (&Arc<Tree>, &Arc<Scrub>, &Arc<Hints>),
+        (tree, scrub, hints): (&Arc<MerkleTree>, &Arc<Scrubber>, &Arc<HintedHandoff>),
         bytes_per_second: u64,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -134,52 +134,52 @@ impl Moves {
             tree: Arc::clone(tree),
             scrub: Arc::clone(scrub),
             hints: Arc::clone(hints),
-            wanted: Notify::new(),
+            wakeup: Notify::new(),
             fetching: AtomicBool::new(false),
-            gone: Notify::new(),
-            usual_rate: bytes_per_second,
-            out: Arc::new(Semaphore::new(OUT_MAX)),
-            copies: Mutex::default(),
+            departed: Notify::new(),
+            default_rate: bytes_per_second,
+            outbound_permits: Arc::new(Semaphore::new(OUTBOUND_PAGES_MAX)),
+            transfers: Mutex::default(),
             waits: Mutex::default(),
             received: Mutex::default(),
             pace: Mutex::default(),
             dropped: Mutex::default(),
             moved_at_ms: AtomicU64::new(0),
-            keeps: Mutex::default(),
-            turns: AtomicUsize::new(0),
+            handoff_blocker: Mutex::default(),
+            verification_rounds: AtomicUsize::new(0),
             proofs: Mutex::default(),
         })
     }
 
     /// Wakes the rebalancing loop because progress has changed.
-    fn look(&self) {
-        self.wanted.notify_one();
+    fn wake(&self) {
+        self.wakeup.notify_one();
     }
 
     /// Waits until this node has left its cluster.
-    pub async fn gone(&self) {
-        self.gone.notified().await;
+    pub async fn wait_until_departed(&self) {
+        self.departed.notified().await;
     }
 
     /// Records why this node cannot hand off its data, or clears the reason if `why` is `None`.
-    fn is_kept_by(&self, why: Option<String>) {
-        let mut keeps = lock(&self.keeps);
+    fn set_handoff_blocker(&self, why: Option<String>) {
+        let mut keeps = lock(&self.handoff_blocker);
         let since_ms = keeps.as_ref().map_or_else(clock::now_ms, |(_, since_ms)| *since_ms);
         *keeps = why.map(|why| (why, since_ms));
     }
 
-    fn got_on(&self) {
+    fn record_progress(&self) {
         self.moved_at_ms.store(clock::now_ms(), Ordering::Relaxed);
     }
 
-    fn with<T>(&self, id: CopyId, work: impl FnOnce(&mut Copy) -> T) -> T {
-        work(lock(&self.copies).entry(id).or_default())
+    fn with_transfer<T>(&self, id: TransferId, work: impl FnOnce(&mut Transfer) -> T) -> T {
+        work(lock(&self.transfers).entry(id).or_default())
     }
 
-    fn note_received(&self, from: Uid, bytes: u64) {
+    fn record_received(&self, from: Uid, bytes: u64) {
         let mut received = lock(&self.received);
         let now = clock::now();
-        received.retain(|(at, ..)| now.duration_since(*at) < RATE_OVER);
+        received.retain(|(at, ..)| now.duration_since(*at) < RATE_WINDOW);
         received.push((now, from, bytes));
     }
 
@@ -187,46 +187,47 @@ impl Moves {
     fn rates(&self) -> BTreeMap<Uid, u64> {
         let (now, received) = (clock::now(), lock(&self.received));
         let mut rates: BTreeMap<Uid, u64> = BTreeMap::new();
-        for (_, from, bytes) in received.iter().filter(|it| now.duration_since(it.0) < RATE_OVER) {
+        for (_, from, bytes) in received.iter().filter(|it| now.duration_since(it.0) < RATE_WINDOW)
+        {
             *rates.entry(*from).or_default() += bytes;
         }
-        rates.values_mut().for_each(|bytes| *bytes /= RATE_OVER.as_secs());
+        rates.values_mut().for_each(|bytes| *bytes /= RATE_WINDOW.as_secs());
         rates
     }
 }
 
 /// Runs the rebalancing loop until the node stops or leaves the cluster.
-pub async fn run(moves: Arc<Moves>) {
+pub async fn run(moves: Arc<Rebalancer>) {
     let (node, mut changes) = (&moves.node, moves.node.layouts.changes());
     checkpoint::restore(&moves);
     let mut stored = clock::now();
     loop {
         let settled = node.cluster().is_ok_and(|cluster| cluster.history.is_settled());
-        let pause = if settled { LOOK_SELDOM } else { LOOK_EVERY };
+        let pause = if settled { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
-            () = moves.wanted.notified() => {}
+            () = moves.wakeup.notified() => {}
             _ = changes.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
         let Ok(cluster) = node.cluster() else { continue };
-        if leaves_for_good(node, &cluster) {
-            take_leave(&moves).await;
+        if check_removed(node, &cluster) {
+            announce_departure(&moves).await;
             return;
         }
         if let Err(failure) = step(&moves).await {
             tracing::warn!(why = failure.why, "{}", failure.what);
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        if !cluster.history.is_settled() && stored.elapsed() > STORE_EVERY {
+        if !cluster.history.is_settled() && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();
-            checkpoint::store(&moves).await;
+            checkpoint::save(&moves).await;
         }
     }
 }
 
 /// Periodically drops the partition copies that this node no longer owns. Runs until the node
 /// stops.
-pub async fn sweep(moves: Arc<Moves>) {
+pub async fn sweep(moves: Arc<Rebalancer>) {
     let node = &moves.node;
     let mut swept: Option<Instant> = None;
     // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
@@ -240,36 +241,37 @@ pub async fn sweep(moves: Arc<Moves>) {
         // Run one more pass after the layout has settled.
         let due = has_stray
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
-            || cleanup::is_any_dropped(&moves);
+            || cleanup::has_dropped_keyspace_data(&moves);
         if !is_open && !due {
             continue;
         }
-        match cleanup::give_up_what_is_not_ours(&moves, has_moved).await {
+        match cleanup::drop_unowned_partitions(&moves, has_moved).await {
             Ok(()) if !is_open => {
-                moves.is_kept_by(None);
+                moves.set_handoff_blocker(None);
                 lock(&moves.proofs).clear();
                 (swept, has_moved) = (Some(clock::now()), false);
             }
             Ok(()) => {
-                moves.is_kept_by(moves.hints.held_back());
+                moves.set_handoff_blocker(moves.hints.handoff_blocker());
                 swept = None;
             }
             Err(why) => {
                 tracing::debug!(why, "cannot drop unowned partitions yet");
-                moves.is_kept_by(Some(why));
+                moves.set_handoff_blocker(Some(why));
                 swept = None;
             }
         }
-        moves.look();
+        moves.wake();
     }
 }
 
 /// Returns whether this node is no longer a member and no other node is waiting for it.
-fn leaves_for_good(node: &Node, cluster: &Cluster) -> bool {
+fn check_removed(node: &Node, cluster: &Cluster) -> bool {
     let is_member = cluster.layout.member(node.uid).is_some();
     let settled = cluster.history.is_settled() && !is_member;
-    let told = cluster.history.is_removed_by(node.uid, &node.layouts.removed_by());
-    let gone = settled || told;
+    let is_removal_confirmed =
+        cluster.history.is_removal_confirmed(node.uid, &node.layouts.removed_by());
+    let gone = settled || is_removal_confirmed;
     if gone {
         let text = format!("{} was removed from the cluster and is shutting down", node.name());
         node.events.add(Level::Degraded, text);
@@ -284,47 +286,49 @@ fn leaves_for_good(node: &Node, cluster: &Cluster) -> bool {
 
 /// Stops the process once a remaining member knows that this node has left. Otherwise the cluster
 /// would wait for it forever.
-async fn take_leave(moves: &Moves) {
+async fn announce_departure(moves: &Rebalancer) {
     let node = &moves.node;
     let until = clock::now() + LEAVE_TIMEOUT;
     while clock::now() < until && node.layouts.removed_by().is_empty() {
-        exchange::tell_all(node).await;
+        exchange::push_to_peers(node).await;
         let Ok(cluster) = node.cluster() else { break };
         let mut peers = cluster.peers.values();
-        if peers.any(|peer| peer.is_usable() && peer.history() == Some(cluster.digest)) {
+        if peers.any(|peer| peer.is_usable() && peer.history_digest() == Some(cluster.digest)) {
             break;
         }
         tokio::time::sleep(LEAVE_PAUSE).await;
     }
-    moves.gone.notify_one();
+    moves.departed.notify_one();
 }
 
 /// Advances the layout transition as far as is currently possible.
-async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
+async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
     let (node, me) = (&moves.node, moves.node.uid);
     // Close old replica sets first, because writers are waiting for that.
-    exchange::grow(node, |history| Ok(history.with_closed(me))).await?;
+    exchange::update_history(node, |history| Ok(history.with_closed(me))).await?;
     let cluster = node.cluster()?;
     if cluster.history.is_settled() {
         lock(&moves.waits).clear();
-        if !std::mem::take(&mut *lock(&moves.copies)).is_empty() {
-            checkpoint::store(moves).await;
+        if !std::mem::take(&mut *lock(&moves.transfers)).is_empty() {
+            checkpoint::save(moves).await;
         }
         return Ok(());
     }
     let history = Arc::clone(&cluster.history);
-    let tasks = blocking::spawn(move || history.to_sync(me));
-    let tasks = tasks.await.map_err(|_| errors::internal("failed to list the partitions to synchronize"))?;
+    let tasks = blocking::spawn(move || history.sync_tasks(me));
+    let tasks = tasks
+        .await
+        .map_err(|_| errors::internal("failed to list the partitions to synchronize"))?;
     sync(moves, &cluster, tasks).await?;
-    let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_left(me);
-    if leaves && cleanup::holds_nothing(moves, &cluster).await? {
+    let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_acknowledged_head(me);
+    if leaves && cleanup::has_handed_off_everything(moves, &cluster).await? {
         // Announce the departure only if the layout is still the one that was checked. Hints that
         // this node accepted before it learned of that layout must be delivered first.
         let (head, store) = (cluster.layout.id(), node.store.clone());
         let kept = move || store.hint_totals().values().any(|totals| totals.keys > 0);
-        exchange::grow(node, |history| {
-            let is_so = history.head().id() == head && !kept();
-            Ok(is_so.then(|| history.with_left(me)))
+        exchange::update_history(node, |history| {
+            let can_leave = history.head().id() == head && !kept();
+            Ok(can_leave.then(|| history.with_handoff_complete(me)))
         })
         .await?;
     }
@@ -336,7 +340,7 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
     let history = Arc::clone(&node.cluster()?.history);
     let next = blocking::spawn(move || settles(&history).is_some());
     if next.await.unwrap_or(false) {
-        exchange::grow(node, |history| Ok(settles(history))).await?;
+        exchange::update_history(node, |history| Ok(settles(history))).await?;
     }
     Ok(())
 }
@@ -346,32 +350,32 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
 /// Starts fetching the partitions that this node still lacks, and runs anti-entropy on those that
 /// it has.
 async fn sync(
-    moves: &Arc<Moves>,
+    moves: &Arc<Rebalancer>,
     cluster: &Arc<Cluster>,
     tasks: Vec<SyncTask>,
 ) -> Result<(), Failure> {
     let (node, me) = (&moves.node, moves.node.uid);
     let control = cluster.history.control();
-    let bits = cluster.history.bits();
+    let bits = cluster.history.partition_bits();
     lock(&moves.waits).begin();
-    progress::stuck_by_others(moves, cluster);
+    progress::record_down_node_stalls(moves, cluster);
     let (mut ready, mut to_fetch) = (Vec::new(), Vec::new());
     for task in tasks {
         let id = (task.keyspace, bits, task.partition, task.origin);
         if !task.is_new {
-            // Let new replicas that are up get their copy first; see `History::newcomers`.
-            let comes = |peer: &Arc<Peer>| peer.is_usable() || peer.is_new();
-            let is_up = |uid: &Uid| cluster.peers.get(uid).is_some_and(comes);
-            if !cluster.history.newcomers(&task).iter().any(is_up) {
+            // Let new replicas that are up get their copy first; see `History::unsynced_new_replicas`.
+            let is_available = |peer: &Arc<Peer>| peer.is_usable() || peer.is_new();
+            let is_up = |uid: &Uid| cluster.peers.get(uid).is_some_and(is_available);
+            if !cluster.history.unsynced_new_replicas(&task).iter().any(is_up) {
                 ready.push(task);
             }
             continue;
         }
-        match moves.with(id, |copy| copy.whole) {
+        match moves.with_transfer(id, |copy| copy.is_fetched) {
             true => ready.push(task),
             false => {
-                moves.with(id, |copy| {
-                    copy.from = copy.from.or_else(|| fetch::source(node, cluster, &task));
+                moves.with_transfer(id, |copy| {
+                    copy.from = copy.from.or_else(|| fetch::choose_source(node, cluster, &task));
                 });
                 to_fetch.push((id, task));
             }
@@ -380,18 +384,18 @@ async fn sync(
     if !control.paused && !to_fetch.is_empty() {
         fetch::fetch_all(moves, to_fetch);
     }
-    let done = synchronize::compare(moves, cluster, &ready).await;
+    let done = synchronize::run_sync_tasks(moves, cluster, &ready).await;
     lock(&moves.waits).end(clock::now_ms());
     if done.is_empty() {
         return Ok(());
     }
     for task in done.iter().filter(|task| task.is_new) {
         let id = (task.keyspace, bits, task.partition, task.origin);
-        moves.with(id, |copy| (copy.synced, copy.whole) = (true, true));
+        moves.with_transfer(id, |copy| (copy.synced, copy.is_fetched) = (true, true));
     }
-    moves.got_on();
-    exchange::grow(node, |history| Ok(Some(history.with_synced(me, &done)))).await?;
-    moves.look();
+    moves.record_progress();
+    exchange::update_history(node, |history| Ok(Some(history.with_synced(me, &done)))).await?;
+    moves.wake();
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Reports the progress of partition transfers and the reasons for stalls.
 
-use super::{ATTENTION_AFTER, Copy, CopyId, Moves, lock};
+use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::peer::Peer;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -24,50 +24,56 @@ fn is_stuck(since_ms: u64, now_ms: u64) -> bool {
 /// The steps that are not making progress. Each rebalancing pass collects them anew, and the result
 /// of the last complete pass is reported.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
-    shown: Vec<Stuck>,
-    found: Vec<Stuck>,
+pub(super) struct StallTracker {
+    reported: Vec<Stuck>,
+    collecting: Vec<Stuck>,
 }
 
-impl Waits {
+impl StallTracker {
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 
     pub(super) fn begin(&mut self) {
-        self.found.clear();
+        self.collecting.clear();
     }
 
     /// Records a waiting step. Partitions that wait for the same reason are merged into one entry.
     fn add(&mut self, it: Stuck) {
-        match self.found.iter_mut().find(|other| is_same(other, &it)) {
+        match self.collecting.iter_mut().find(|other| is_same_stall(other, &it)) {
             Some(same) => same.more += 1 + it.more,
-            None => self.found.push(it),
+            None => self.collecting.push(it),
         }
     }
 
     pub(super) fn end(&mut self, now_ms: u64) {
-        for it in &mut self.found {
-            let before = self.shown.iter().find(|other| is_same(other, it));
+        for it in &mut self.collecting {
+            let before = self.reported.iter().find(|other| is_same_stall(other, it));
             // If fewer partitions are waiting than before, there was progress, so restart the
             // timer.
             let before = before.filter(|before| before.more <= it.more);
             it.since_ms = before.map_or(now_ms, |before| before.since_ms);
         }
-        self.shown = std::mem::take(&mut self.found);
+        self.reported = std::mem::take(&mut self.collecting);
     }
 
     fn stuck(&self, now_ms: u64) -> Vec<Stuck> {
-        self.shown.iter().filter(|it| is_stuck(it.since_ms, now_ms)).cloned().collect()
+        self.reported.iter().filter(|it| is_stuck(it.since_ms, now_ms)).cloned().collect()
     }
 }
 
-fn is_same(one: &Stuck, other: &Stuck) -> bool {
+fn is_same_stall(one: &Stuck, other: &Stuck) -> bool {
     (&one.node, &one.from, &one.step, &one.why)
         == (&other.node, &other.from, &other.step, &other.why)
 }
 
-pub(super) fn note_stuck(moves: &Moves, cluster: &Cluster, task: &SyncTask, from: Uid, why: &str) {
+pub(super) fn record_stall(
+    moves: &Rebalancer,
+    cluster: &Cluster,
+    task: &SyncTask,
+    from: Uid,
+    why: &str,
+) {
     let keyspace = cluster.layout.keyspace_by_id(task.keyspace);
     lock(&moves.waits).add(Stuck {
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
@@ -82,16 +88,17 @@ pub(super) fn note_stuck(moves: &Moves, cluster: &Cluster, task: &SyncTask, from
 }
 
 /// Records the down nodes whose pending steps block the layout transition.
-pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
+pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     // A node that has just joined is about to be connected, so it does not count as down.
     let is_down = |peer: &&Arc<Peer>| !peer.is_usable() && !peer.is_new();
     let down = cluster.peers.values().filter(is_down);
-    let down: BTreeMap<Uid, String> = down.map(|peer| (peer.uid, peer.why_not())).collect();
+    let down: BTreeMap<Uid, String> =
+        down.map(|peer| (peer.uid, peer.unavailable_reason())).collect();
     if down.is_empty() {
         return;
     }
     let mut waits: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
-    cluster.history.each_open(|keyspace, partition, configs| {
+    cluster.history.for_each_in_transition(|keyspace, partition, configs| {
         let Some((newest, before)) = configs.split_last() else { return };
         let mut note = |uid: &Uid, step| {
             if down.contains_key(uid) {
@@ -101,12 +108,13 @@ pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
         };
         let unsynced = newest.members.iter().filter(|uid| !newest.synced.contains(uid));
         unsynced.for_each(|uid| note(uid, "sync"));
-        for config in before.iter().filter(|config| !config.certified && newest.flipped) {
-            config.readable().for_each(|uid| note(&uid, "close"));
+        for config in before.iter().filter(|config| !config.is_retired && newest.is_readable) {
+            config.readable_members().for_each(|uid| note(&uid, "close"));
         }
     });
     let leaving = cluster.history.members().into_iter().filter(|member| {
-        cluster.layout.member(member.uid).is_none() && !cluster.history.has_left(member.uid)
+        cluster.layout.member(member.uid).is_none()
+            && !cluster.history.has_acknowledged_head(member.uid)
     });
     for member in leaving.filter(|member| down.contains_key(&member.uid)) {
         waits.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
@@ -129,8 +137,8 @@ pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
 }
 
 /// Returns the fraction of a partition that has been fetched, from 0 to 1.
-fn ratio(copy: &Copy, bits: u32, partition: u32) -> f64 {
-    if copy.whole {
+fn fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
+    if copy.is_fetched {
         return 1.0;
     }
     let (first, last) = Token::range(partition, bits);
@@ -138,12 +146,12 @@ fn ratio(copy: &Copy, bits: u32, partition: u32) -> f64 {
     walked as f64 / (last.0 - first.0) as f64
 }
 
-impl Moves {
+impl Rebalancer {
     /// Returns the number of partition copies that this node has fetched for each layout.
     pub fn fetched(&self) -> Vec<Fetched> {
         let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
-        for ((_, bits, partition, origin), copy) in lock(&self.copies).iter() {
-            *all.entry(*origin).or_default() += ratio(copy, *bits, *partition);
+        for ((_, bits, partition, origin), copy) in lock(&self.transfers).iter() {
+            *all.entry(*origin).or_default() += fetched_ratio(copy, *bits, *partition);
         }
         let one = |(id, copies): (LayoutId, f64)| {
             let layout_id = id.to_bytes().to_vec().into();
@@ -153,21 +161,21 @@ impl Moves {
     }
 
     /// Returns the status of this node's partition transfers.
-    pub fn here(&self) -> NodeMoves {
+    pub fn local_status(&self) -> NodeMoves {
         let Ok(cluster) = self.node.cluster() else { return NodeMoves::default() };
         let now_ms = clock::now_ms();
-        let one = |((keyspace, bits, partition, _), copy): (&CopyId, &Copy)| Move {
-            keyspace: name_of(&cluster, *keyspace),
+        let one = |((keyspace, bits, partition, _), copy): (&TransferId, &Transfer)| Move {
+            keyspace: keyspace_name(&cluster, *keyspace),
             partition: *partition,
             from_uid: copy.from.map(|uid| uid.to_bytes().to_vec().into()).unwrap_or_default(),
             done: copy.synced,
-            begun: copy.running || copy.cursor.is_some() || copy.whole,
+            begun: copy.running || copy.cursor.is_some() || copy.is_fetched,
             bytes_done: copy.bytes,
-            progress_ratio: ratio(copy, *bits, *partition),
-            state: if copy.whole { "comparing" } else { "copying" }.into(),
-            why: why_not(copy, now_ms),
+            progress_ratio: fetched_ratio(copy, *bits, *partition),
+            state: if copy.is_fetched { "comparing" } else { "copying" }.into(),
+            why: stall_reason(copy, now_ms),
         };
-        let moves = lock(&self.copies).iter().map(one).collect();
+        let moves = lock(&self.transfers).iter().map(one).collect();
         let rates = self.rates();
         let rate_of = |from: Uid, bytes_per_second| {
             let from_uid = from.to_bytes().to_vec().into();
@@ -184,20 +192,22 @@ impl Moves {
     }
 
     /// Returns the oldest stall on this node if nothing has progressed for [`ATTENTION_AFTER`].
-    pub fn stands_still(&self) -> Option<Stuck> {
+    pub fn prolonged_stall(&self) -> Option<Stuck> {
         let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
         let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
-        first_that_stands_still(self.stuck(&cluster), moved_at_ms, clock::now_ms())
+        oldest_prolonged_stall(self.stuck(&cluster), moved_at_ms, clock::now_ms())
     }
 
     /// Returns the stalled steps on this node, with their reasons.
     fn stuck(&self, cluster: &Cluster) -> Vec<Stuck> {
         let now_ms = clock::now_ms();
         let mut stuck = lock(&self.waits).stuck(now_ms);
-        for it in lock(&self.copies).iter().filter(|(_, copy)| !why_not(copy, now_ms).is_empty()) {
+        for it in
+            lock(&self.transfers).iter().filter(|(_, copy)| !stall_reason(copy, now_ms).is_empty())
+        {
             let ((keyspace, _, partition, _), copy) = it;
             stuck.push(Stuck {
-                keyspace: name_of(cluster, *keyspace),
+                keyspace: keyspace_name(cluster, *keyspace),
                 partition: *partition,
                 node: self.node.name(),
                 from: copy.from.map(|uid| cluster.name_of(uid)).unwrap_or_default(),
@@ -209,8 +219,9 @@ impl Moves {
         }
         // A blocked handoff stalls the transition only if this node is leaving.
         let leaves = cluster.layout.member(self.node.uid).is_none();
-        let keeps = lock(&self.keeps).clone();
-        if let Some((why, since_ms)) = keeps.filter(|(_, since)| leaves && is_stuck(*since, now_ms))
+        let blocker = lock(&self.handoff_blocker).clone();
+        if let Some((why, since_ms)) =
+            blocker.filter(|(_, since)| leaves && is_stuck(*since, now_ms))
         {
             let (node, step) = (self.node.name(), "hand over".into());
             stuck.push(Stuck { node, step, why, since_ms, ..Stuck::default() });
@@ -219,21 +230,21 @@ impl Moves {
     }
 }
 
-fn first_that_stands_still(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> Option<Stuck> {
+fn oldest_prolonged_stall(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> Option<Stuck> {
     let first = stuck.into_iter().filter(|it| it.since_ms > 0).min_by_key(|it| it.since_ms)?;
     let stood_ms = now_ms.saturating_sub(first.since_ms.max(moved_at_ms));
     (stood_ms > ATTENTION_AFTER.as_millis() as u64).then_some(first)
 }
 
 /// Returns why a transfer is stalled, or an empty string if it has not been stalled for long.
-fn why_not(copy: &Copy, now_ms: u64) -> String {
+fn stall_reason(copy: &Transfer, now_ms: u64) -> String {
     match is_stuck(copy.since_ms, now_ms) {
         true => copy.why.clone(),
         false => String::new(),
     }
 }
 
-fn name_of(cluster: &Cluster, id: KeyspaceId) -> String {
+fn keyspace_name(cluster: &Cluster, id: KeyspaceId) -> String {
     let keyspace = cluster.layout.keyspace_by_id(id);
     keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default()
 }
@@ -243,18 +254,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_stood_still_for_a_minute_is_told_and_what_gets_on_is_not() {
+    fn stall_is_reported_after_a_minute_without_progress() {
         let stuck = |why: &str, since_ms| Stuck { why: why.into(), since_ms, ..Stuck::default() };
         let both = || vec![stuck("later", 50_000), stuck("first", 10_000)];
-        let told = |moved_at_ms, now_ms| first_that_stands_still(both(), moved_at_ms, now_ms);
-        assert_eq!(told(0, 70_001).unwrap().why, "first");
-        assert_eq!(told(0, 70_000), None);
-        assert_eq!(told(30_000, 80_000), None, "there was progress after the stall began");
-        assert_eq!(first_that_stands_still(Vec::new(), 0, 90_000), None);
+        let reported = |moved_at_ms, now_ms| oldest_prolonged_stall(both(), moved_at_ms, now_ms);
+        assert_eq!(reported(0, 70_001).unwrap().why, "first");
+        assert_eq!(reported(0, 70_000), None);
+        assert_eq!(reported(30_000, 80_000), None, "there was progress after the stall began");
+        assert_eq!(oldest_prolonged_stall(Vec::new(), 0, 90_000), None);
     }
 
     /// Runs one pass in which `partitions` partitions wait for the same reason.
-    fn look(waits: &mut Waits, partitions: u32, now_ms: u64) -> Vec<Stuck> {
+    fn run_pass(waits: &mut StallTracker, partitions: u32, now_ms: u64) -> Vec<Stuck> {
         waits.begin();
         let one = |partition| Stuck { partition, why: "n2 is busy".into(), ..Stuck::default() };
         (0..partitions).for_each(|partition| waits.add(one(partition)));
@@ -263,15 +274,15 @@ mod tests {
     }
 
     #[test]
-    fn stuck_is_only_what_has_waited_for_long_without_getting_on() {
-        let mut waits = Waits::default();
-        assert_eq!(look(&mut waits, 83, 1_000), []);
-        assert_eq!(look(&mut waits, 83, 10_999), []);
-        let stuck = look(&mut waits, 83, 11_000);
+    fn only_long_waits_without_progress_count_as_stalls() {
+        let mut waits = StallTracker::default();
+        assert_eq!(run_pass(&mut waits, 83, 1_000), []);
+        assert_eq!(run_pass(&mut waits, 83, 10_999), []);
+        let stuck = run_pass(&mut waits, 83, 11_000);
         assert_eq!((stuck.len(), stuck[0].more, stuck[0].since_ms), (1, 82, 1_000));
-        assert_eq!(look(&mut waits, 12, 11_500), [], "the other partitions made progress");
-        assert_eq!(look(&mut waits, 0, 12_000), []);
-        assert_eq!(look(&mut waits, 12, 30_000), [], "a new wait restarts the timer");
-        assert_eq!(look(&mut waits, 12, 40_000).len(), 1);
+        assert_eq!(run_pass(&mut waits, 12, 11_500), [], "the other partitions made progress");
+        assert_eq!(run_pass(&mut waits, 0, 12_000), []);
+        assert_eq!(run_pass(&mut waits, 12, 30_000), [], "a new wait restarts the timer");
+        assert_eq!(run_pass(&mut waits, 12, 40_000).len(), 1);
     }
 }

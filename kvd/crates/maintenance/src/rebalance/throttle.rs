@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Minimum interval between rate adjustments, so that request latency can reflect the previous one.
-const STEP: Duration = Duration::from_millis(250);
+const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of times that the rate is halved, so that transfers finish even under sustained
 /// load.
@@ -13,49 +13,55 @@ const HALVINGS_MAX: u32 = 6;
 const FLOOR: u64 = 1024 * 1024;
 
 /// The base rate for backing off when no limit is configured, in bytes per second.
-const BOUNDLESS: u64 = 1024 * 1024 * 1024;
+const UNLIMITED_BASE_RATE: u64 = 1024 * 1024 * 1024;
 
 /// An adaptive rate limiter. It halves the rate while requests are much slower than normal, and
 /// otherwise doubles it up to the configured limit.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct AdaptiveThrottle {
     halvings: u32,
-    stepped: Option<Instant>,
+    adjusted_at: Option<Instant>,
     /// The time at which the bytes fetched so far are within the rate limit.
-    paid: Option<Instant>,
+    ready_at: Option<Instant>,
 }
 
-impl Pace {
+impl AdaptiveThrottle {
     /// Accounts for `bytes` that were just fetched, and returns when the next fetch may start.
     /// `limit` is in bytes per second, and 0 means unlimited.
-    pub(super) fn pay(&mut self, now: Instant, ordered: u64, is_busy: bool, bytes: u64) -> Instant {
-        self.step(now, is_busy);
-        let rate = self.rate(ordered);
-        let from = self.paid.unwrap_or(now).max(now);
+    pub(super) fn consume(
+        &mut self,
+        now: Instant,
+        limit: u64,
+        is_busy: bool,
+        bytes: u64,
+    ) -> Instant {
+        self.adjust(now, is_busy);
+        let rate = self.rate(limit);
+        let from = self.ready_at.unwrap_or(now).max(now);
         let until = match rate {
             0 => now,
             rate => from + Duration::from_secs_f64(bytes as f64 / rate as f64),
         };
-        self.paid = Some(until);
+        self.ready_at = Some(until);
         until
     }
 
-    fn step(&mut self, now: Instant, is_busy: bool) {
-        if self.stepped.is_some_and(|at| now.duration_since(at) < STEP) {
+    fn adjust(&mut self, now: Instant, is_busy: bool) {
+        if self.adjusted_at.is_some_and(|at| now.duration_since(at) < ADJUST_INTERVAL) {
             return;
         }
-        self.stepped = Some(now);
+        self.adjusted_at = Some(now);
         self.halvings = match is_busy {
             true => (self.halvings + 1).min(HALVINGS_MAX),
             false => self.halvings.saturating_sub(1),
         };
     }
 
-    fn rate(&self, ordered: u64) -> u64 {
-        match (self.halvings, ordered) {
-            (0, ordered) => ordered,
-            (halvings, 0) => BOUNDLESS >> halvings,
-            (halvings, ordered) => (ordered >> halvings).max(FLOOR.min(ordered)),
+    fn rate(&self, limit: u64) -> u64 {
+        match (self.halvings, limit) {
+            (0, limit) => limit,
+            (halvings, 0) => UNLIMITED_BASE_RATE >> halvings,
+            (halvings, limit) => (limit >> halvings).max(FLOOR.min(limit)),
         }
     }
 }
@@ -67,23 +73,23 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     #[test]
-    fn a_rate_is_paid_off_by_all_pages_together() {
-        let (mut pace, now) = (Pace::default(), Instant::now());
-        assert_eq!(pace.pay(now, MIB, false, MIB), now + Duration::from_secs(1));
-        assert_eq!(pace.pay(now, MIB, false, MIB), now + Duration::from_secs(2));
+    fn all_pages_share_one_rate_limit() {
+        let (mut throttle, now) = (AdaptiveThrottle::default(), Instant::now());
+        assert_eq!(throttle.consume(now, MIB, false, MIB), now + Duration::from_secs(1));
+        assert_eq!(throttle.consume(now, MIB, false, MIB), now + Duration::from_secs(2));
         let later = now + Duration::from_secs(9);
-        assert_eq!(pace.pay(later, MIB, false, MIB), later + Duration::from_secs(1));
-        assert_eq!(pace.pay(later, 0, false, MIB), later, "unlimited rate");
+        assert_eq!(throttle.consume(later, MIB, false, MIB), later + Duration::from_secs(1));
+        assert_eq!(throttle.consume(later, 0, false, MIB), later, "unlimited rate");
     }
 
     #[test]
-    fn slow_requests_halve_it_step_by_step_and_quick_ones_give_it_back() {
-        let (mut pace, mut now) = (Pace::default(), Instant::now());
+    fn rate_halves_under_load_and_recovers_afterwards() {
+        let (mut throttle, mut now) = (AdaptiveThrottle::default(), Instant::now());
         let mut rate_after = |is_busy: bool| {
-            now += STEP;
-            pace.step(now, is_busy);
-            pace.step(now, is_busy); // a second call within the interval has no effect
-            [64 * MIB, MIB / 2, 0].map(|ordered| pace.rate(ordered))
+            now += ADJUST_INTERVAL;
+            throttle.adjust(now, is_busy);
+            throttle.adjust(now, is_busy); // a second call within the interval has no effect
+            [64 * MIB, MIB / 2, 0].map(|limit| throttle.rate(limit))
         };
         assert_eq!(rate_after(true), [32 * MIB, MIB / 2, 512 * MIB]);
         assert_eq!(rate_after(true), [16 * MIB, MIB / 2, 256 * MIB]);

@@ -2,14 +2,14 @@
 //! what was written, so they do not reveal later corruption. Each new owner therefore scrubs the
 //! partition first, and can repair corrupt records from this node while its copy still exists.
 
-use super::synchronize::Need;
-use super::{Moves, lock};
+use super::synchronize::SyncRequirement;
+use super::{Rebalancer, lock};
 use futures_util::future::join_all;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_core::id::Uid;
-use kvd_core::placement::history::Parts;
+use kvd_core::placement::history::PartitionSet;
 use kvd_core::repair::anti_entropy::SPANS_MAX;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
@@ -21,43 +21,44 @@ use std::time::{Duration, Instant};
 
 /// How long a peer verifies before it responds with its progress. A read in progress may delay the
 /// response.
-const ANSWER_AFTER: Duration = Duration::from_secs(1);
+const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long one cleanup pass waits for verification, so that verified partitions can be dropped.
 /// The pass waits longer if none has been verified yet.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a verification remains valid, so that it is not repeated while waiting for other peers.
-const PROOF_LASTS: Duration = Duration::from_secs(3600);
+const VERIFICATION_TTL: Duration = Duration::from_secs(3600);
 
 /// The partitions that each peer has verified.
 #[derive(Debug, Default)]
-pub(super) struct Proofs(BTreeMap<Uid, Proof>);
+pub(super) struct Verifications(BTreeMap<Uid, Verification>);
 
 #[derive(Debug)]
-struct Proof {
+struct Verification {
     /// When the connection to the peer was established. A reconnect invalidates the verification,
     /// because the peer may have restarted with another disk.
     connected_ms: u64,
     since: Instant,
-    parts: Parts,
+    parts: PartitionSet,
 }
 
-impl Proofs {
+impl Verifications {
     fn has(&self, peer: &Peer, (bits, partition): (u32, u32)) -> bool {
-        let proof = self.0.get(&peer.uid).filter(|proof| proof.is_good(peer));
-        proof.is_some_and(|proof| proof.parts.has(bits, partition))
+        let verification = self.0.get(&peer.uid).filter(|verification| verification.is_valid(peer));
+        verification.is_some_and(|verification| verification.parts.contains(bits, partition))
     }
 
     fn add(&mut self, peer: &Peer, bits: u32, partitions: impl Iterator<Item = u32>) {
-        if self.0.get(&peer.uid).is_some_and(|proof| !proof.is_good(peer)) {
+        if self.0.get(&peer.uid).is_some_and(|verification| !verification.is_valid(peer)) {
             self.0.remove(&peer.uid);
         }
         let connected_ms = peer.health().connected_ms;
-        let begun = || Proof { connected_ms, since: clock::now(), parts: Parts::default() };
-        let proof = self.0.entry(peer.uid).or_insert_with(begun);
-        partitions.for_each(|partition| _ = proof.parts.insert(bits, partition));
+        let begun =
+            || Verification { connected_ms, since: clock::now(), parts: PartitionSet::default() };
+        let verification = self.0.entry(peer.uid).or_insert_with(begun);
+        partitions.for_each(|partition| _ = verification.parts.insert(bits, partition));
     }
 
     /// Forgets all verifications once there is nothing left to drop.
@@ -66,67 +67,67 @@ impl Proofs {
     }
 }
 
-impl Proof {
-    fn is_good(&self, peer: &Peer) -> bool {
-        self.connected_ms == peer.health().connected_ms && self.since.elapsed() < PROOF_LASTS
+impl Verification {
+    fn is_valid(&self, peer: &Peer) -> bool {
+        self.connected_ms == peer.health().connected_ms && self.since.elapsed() < VERIFICATION_TTL
     }
 }
 
 /// Asks the required number of candidates to verify each partition, then removes the live
 /// candidates that have not verified it. Returns the error for each peer whose verification is
 /// incomplete.
-pub(super) async fn by_heirs(
-    moves: &Moves,
+pub(super) async fn verify_new_owners(
+    moves: &Rebalancer,
     cluster: &Cluster,
-    owed: &mut [Need],
+    owed: &mut [SyncRequirement],
 ) -> BTreeMap<Uid, String> {
-    let bits = cluster.history.bits();
+    let bits = cluster.history.partition_bits();
     let has = |peer: &Peer, partition| lock(&moves.proofs).has(peer, (bits, partition));
     let usable = |uid: &Uid| cluster.peers.get(uid).filter(|peer| peer.is_usable());
-    let mut asked: BTreeMap<Uid, BTreeSet<u32>> = BTreeMap::new();
-    let turn = moves.turns.fetch_add(1, Ordering::Relaxed);
+    let mut requested: BTreeMap<Uid, BTreeSet<u32>> = BTreeMap::new();
+    let turn = moves.verification_rounds.fetch_add(1, Ordering::Relaxed);
     for need in owed.iter() {
         let up = need.candidates.iter().filter_map(usable);
-        let (proven, others): (Vec<_>, Vec<_>) = up.partition(|peer| has(peer, need.partition));
-        let lacking = need.needed.saturating_sub(proven.len()).min(others.len());
+        let (verified, others): (Vec<_>, Vec<_>) = up.partition(|peer| has(peer, need.partition));
+        let lacking = need.needed.saturating_sub(verified.len()).min(others.len());
         // Rotate through the candidates on each pass, in case one keeps failing.
         for step in 0..lacking {
             let peer = others[turn.wrapping_add(step) % others.len()];
-            asked.entry(peer.uid).or_default().insert(need.partition);
+            requested.entry(peer.uid).or_default().insert(need.partition);
         }
     }
-    let asking = asked.into_iter().filter_map(|(uid, partitions)| {
+    let requests = requested.into_iter().filter_map(|(uid, partitions)| {
         let peer = cluster.peers.get(&uid)?;
-        Some(async move { (uid, ask(moves, peer, bits, partitions).await) })
+        Some(async move { (uid, request_verification(moves, peer, bits, partitions).await) })
     });
-    let asking = join_all(asking.collect::<Vec<_>>()).await;
+    let requests = join_all(requests.collect::<Vec<_>>()).await;
     for need in owed {
         let partition = need.partition;
         need.candidates.retain(|uid| usable(uid).is_none_or(|peer| has(peer, partition)));
     }
-    asking.into_iter().filter_map(|(uid, outcome)| Some((uid, outcome.err()?))).collect()
+    requests.into_iter().filter_map(|(uid, outcome)| Some((uid, outcome.err()?))).collect()
 }
 
 /// Asks a peer to verify its copies of these partitions, and records those that it completes in
 /// time.
-async fn ask(
-    moves: &Moves,
+async fn request_verification(
+    moves: &Rebalancer,
     peer: &Peer,
     bits: u32,
     partitions: BTreeSet<u32>,
 ) -> Result<(), String> {
-    let until = clock::now() + LOOK_MAX;
-    let span = |partition: &u32| Span::of_partition(*partition, 1 << bits);
+    let until = clock::now() + PASS_TIMEOUT;
+    let span = |partition: &u32| Span::for_partition(*partition, 1 << bits);
     let mut left: Vec<Span> = partitions.iter().map(span).collect();
     left.dedup(); // several partitions can share a Merkle leaf
     let mut waiting = partitions;
-    let mut has_come = false;
+    let mut has_progress = false;
     while !left.is_empty() {
-        if has_come && clock::now() >= until {
+        if has_progress && clock::now() >= until {
             return Err("still verifying its partitions".into());
         }
         let rest = left.split_off(left.len().min(SPANS_MAX));
-        let asked = left.clone();
+        let requested = left.clone();
         let spans = left.iter().map(|it| TreeSpan { first: it.first, leaves: it.leaves });
         let body = call::Body::Prove(ProveCall { spans: spans.collect() });
         let bytes = size_of_val(&left[..]);
@@ -142,7 +143,7 @@ async fn ask(
             }
             Err(error) => return Err(error.text()),
         };
-        if left == asked {
+        if left == requested {
             return Err("cannot verify its partitions until its compaction finishes".into());
         }
         left.extend(rest);
@@ -152,34 +153,37 @@ async fn ask(
             let next = left.partition_point(|it| it.end() <= whole.first);
             left.get(next).is_some_and(|it| it.first < whole.end())
         };
-        let (still, proven): (BTreeSet<u32>, BTreeSet<u32>) =
+        let (still, verified): (BTreeSet<u32>, BTreeSet<u32>) =
             waiting.into_iter().partition(is_left);
-        has_come |= !proven.is_empty();
-        lock(&moves.proofs).add(peer, bits, proven.into_iter());
+        has_progress |= !verified.is_empty();
+        lock(&moves.proofs).add(peer, bits, verified.into_iter());
         waiting = still;
-        moves.got_on();
+        moves.record_progress();
     }
     Ok(())
 }
 
-impl Moves {
+impl Rebalancer {
     /// Verifies this node's records in the requested spans, for a peer that is about to drop its
     /// own copy.
-    pub async fn proof_asked(&self, ask: ProveCall) -> Result<ProveAnswer, Failure> {
-        let spans = ask.spans.iter().map(|span| Span::checked(span.first, span.leaves));
+    pub async fn handle_verify_request(&self, request: ProveCall) -> Result<ProveAnswer, Failure> {
+        let spans = request.spans.iter().map(|span| Span::checked(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
         let spans = spans.filter(|spans| spans.len() <= SPANS_MAX);
         let spans = spans.ok_or_else(|| {
-            errors::argument("invalid Merkle tree spans", "there are too many, or they extend beyond the ring")
+            errors::invalid_argument(
+                "invalid Merkle tree spans",
+                "there are too many, or they extend beyond the ring",
+            )
         })?;
-        let until = clock::now() + ANSWER_AFTER;
+        let until = clock::now() + RESPONSE_INTERVAL;
         let mut left = spans.into_iter();
         let mut begun = None;
         while begun.is_none()
             && clock::now() < until
             && let Some(span) = left.next()
         {
-            begun = self.scrub.prove(span, until).await?;
+            begun = self.scrub.verify_span(span, until).await?;
         }
         let wire = |span: Span| TreeSpan { first: span.first, leaves: span.leaves };
         Ok(ProveAnswer { left: begun.into_iter().chain(left).map(wire).collect() })

@@ -1,20 +1,20 @@
 //! One anti-entropy round: compares this node's data with a peer's and repairs the differences. If
 //! nothing differs, a round costs one call per keyspace.
 
-use super::merkle_tree::Tree;
+use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer;
-use kvd_cluster::replica::corrupt::read_healed;
-use kvd_cluster::replica::{ReplicaCopy, merge_here, merge_on, read_copy};
+use kvd_cluster::replica::corrupt::read_with_repair;
+use kvd_cluster::replica::{ReplicaCopy, merge_local, merge_remote, read_copy};
 use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
 use kvd_core::repair::anti_entropy::{
-    Descent, Run, SPANS_MAX, Stretch, Unlike, differing_keys, differing_runs, shared,
+    Descent, Divergence, KeyRange, Run, SPANS_MAX, differing_keys, differing_runs, shared_spans,
 };
 use kvd_core::repair::merkle::{Digest, Span};
 use kvd_core::version::object::Object;
@@ -42,17 +42,17 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for requesting up-to-date hashes. The peer must first checkpoint and merge its sorted
 /// runs while still accepting writes.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
-const PROBE_EVERY: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum time to back off from a busy peer before each batch, so that repair slows down but never
 /// stops.
-const STAND_BACK_MAX: Duration = Duration::from_millis(500);
-const STAND_BACK_STEP: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_STEP: Duration = Duration::from_millis(50);
 
 /// An anti-entropy round in progress.
-pub struct Round<'a> {
+pub struct AntiEntropyRound<'a> {
     node: &'a Arc<Node>,
-    tree: &'a Tree,
+    tree: &'a MerkleTree,
     cluster: &'a Arc<Cluster>,
     peer: &'a Arc<Peer>,
     /// Whether both sides have brought their hashes up to date during this round.
@@ -62,15 +62,15 @@ pub struct Round<'a> {
     /// The number of leaves in this node's tree that were wrong and have been rebuilt.
     pub rebuilt: u64,
     /// The number of divergent keys that could not be repaired.
-    pub left: u64,
+    pub unrepaired: u64,
     /// The error for one of the unrepaired keys.
     pub why: String,
     /// The locations of the unrepaired keys.
-    unlike: Unlike<WorkId>,
+    divergent: Divergence<SpanGroupId>,
     /// Set if the round is part of a layout transition. Holds the layout that introduced the new
     /// replica set, which the peer must know, and the layout under which the peer must still be
     /// readable.
-    moves: Option<(LayoutId, LayoutId)>,
+    transition: Option<(LayoutId, LayoutId)>,
     /// A callback that receives the number of repaired keys. It is `None` during rebalancing, which
     /// does not count as repair.
     on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
@@ -79,10 +79,10 @@ pub struct Round<'a> {
     is_lossy: bool,
 }
 
-impl<'a> Round<'a> {
+impl<'a> AntiEntropyRound<'a> {
     /// Creates a round. `on_repaired` is called with the number of keys in each repaired batch.
     pub fn new(
-        (node, tree): (&'a Arc<Node>, &'a Tree),
+        (node, tree): (&'a Arc<Node>, &'a MerkleTree),
         cluster: &'a Arc<Cluster>,
         peer: &'a Arc<Peer>,
         on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
@@ -95,10 +95,10 @@ impl<'a> Round<'a> {
             is_fresh: false,
             suspects: Vec::new(),
             rebuilt: 0,
-            left: 0,
+            unrepaired: 0,
             why: String::new(),
-            unlike: Unlike::default(),
-            moves: None,
+            divergent: Divergence::default(),
+            transition: None,
             on_repaired,
             is_lossy: false,
         }
@@ -108,8 +108,8 @@ impl<'a> Round<'a> {
 /// The Merkle tree spans to compare, grouped by keyspace, by the layout under which the peer is a
 /// replica, and, for a layout transition, by the layout that introduced the new replica set. The
 /// peer must know the new layout and remain readable under the old one for the whole round.
-pub type Work = BTreeMap<WorkId, Vec<Span>>;
-pub type WorkId = (KeyspaceId, LayoutId, Option<LayoutId>);
+pub type SpanGroups = BTreeMap<SpanGroupId, Vec<Span>>;
+pub type SpanGroupId = (KeyspaceId, LayoutId, Option<LayoutId>);
 
 /// Synchronizes the given spans with a peer. Returns the ranges that still differ and the error for
 /// one of them. If `is_lossy` is set, only the keys that the peer has are merged.
@@ -117,44 +117,44 @@ pub type WorkId = (KeyspaceId, LayoutId, Option<LayoutId>);
 /// # Errors
 ///
 /// Fails if the round was aborted, so that nothing is known about any span.
-pub async fn level(
-    (node, tree): (&Arc<Node>, &Tree),
+pub async fn sync_with_peer(
+    (node, tree): (&Arc<Node>, &MerkleTree),
     cluster: &Arc<Cluster>,
     peer: &Arc<Peer>,
-    work: Work,
+    work: SpanGroups,
     is_lossy: bool,
-) -> Result<(Unlike<WorkId>, String), String> {
-    let mut round = Round::new((node, tree), cluster, peer, None);
+) -> Result<(Divergence<SpanGroupId>, String), String> {
+    let mut round = AntiEntropyRound::new((node, tree), cluster, peer, None);
     round.is_lossy = is_lossy;
     for (id, mut spans) in work {
         let (keyspace, under, origin) = id;
         spans.sort_unstable();
         spans.dedup();
-        round.moves = origin.map(|origin| (origin, under));
-        let compared = round.compare_unclosed(keyspace, spans).await;
+        round.transition = origin.map(|origin| (origin, under));
+        let compared = round.compare_and_confirm_open(keyspace, spans).await;
         if let Err(why) = compared {
             if !peer.is_usable() {
                 return Err(why);
             }
-            round.unlike.add_work(id);
+            round.divergent.add_failed_work(id);
             round.why = why;
         }
     }
-    round.look_again().await?;
+    round.recheck_suspect_leaves().await?;
     // Omit the key count from the message, because long stalls are identified by an unchanging
     // reason.
-    Ok((round.unlike, round.why))
+    Ok((round.divergent, round.why))
 }
 
 /// The outcome of repairing a key that appeared to differ.
-enum Mended {
+enum KeyRepairOutcome {
     /// The copies were already equal, because the difference was a write in flight.
     Equal,
     Repaired,
-    Left(String),
+    Failed(String),
 }
 
-impl Round<'_> {
+impl AntiEntropyRound<'_> {
     /// Compares and repairs all partitions that both nodes hold.
     ///
     /// # Errors
@@ -164,12 +164,13 @@ impl Round<'_> {
         let cluster = self.cluster;
         for keyspace in cluster.layout.keyspaces().values() {
             let history = &cluster.history;
-            let mut spans = shared(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
-            if !self.node.vote.is_given() && !history.is_settled() {
+            let mut spans = shared_spans(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
+            if !self.node.read_eligibility.is_eligible() && !history.is_settled() {
                 // After data loss, sync with the replicas of every active layout. Otherwise the
                 // transition would keep waiting for this node to count toward read quorums.
-                let both = history.shared(keyspace.id(), self.node.uid, self.peer.uid);
-                let span = |partition| Span::of_partition(partition, 1 << history.bits());
+                let both = history.shared_partitions(keyspace.id(), self.node.uid, self.peer.uid);
+                let span =
+                    |partition| Span::for_partition(partition, 1 << history.partition_bits());
                 spans = both.into_iter().map(span).collect();
                 spans.dedup(); // several partitions can share a Merkle leaf
             } else if !history.is_settled() {
@@ -179,20 +180,20 @@ impl Round<'_> {
             }
             self.compare_keyspace(keyspace.id(), spans).await?;
         }
-        self.look_again().await
+        self.recheck_suspect_leaves().await
     }
 
     /// Compares spans, then checks that the peer's replica set was not closed in the meantime.
     /// Writes may have bypassed a closed set.
-    async fn compare_unclosed(
+    async fn compare_and_confirm_open(
         &mut self,
         keyspace: KeyspaceId,
         spans: Vec<Span>,
     ) -> Result<(), String> {
         self.compare_keyspace(keyspace, spans.clone()).await?;
-        if self.moves.is_some() {
+        if self.transition.is_some() {
             for spans in spans.chunks(SPANS_MAX) {
-                self.their_sums(keyspace, spans, false).await?;
+                self.peer_hashes(keyspace, spans, false).await?;
             }
         }
         Ok(())
@@ -205,48 +206,48 @@ impl Round<'_> {
     ) -> Result<(), String> {
         let mut descent = Descent::new(spans);
         loop {
-            let asked = descent.ask();
-            if asked.is_empty() {
-                return self.heed_promises(keyspace).await;
+            let pending = descent.next_spans();
+            if pending.is_empty() {
+                return self.adopt_peer_promises(keyspace).await;
             }
-            self.stand_back().await?;
+            self.back_off().await?;
             let fresh = !self.is_fresh;
-            let ours = self.our_sums(keyspace, &asked, fresh);
-            let theirs = self.their_sums(keyspace, &asked, fresh);
+            let ours = self.local_hashes(keyspace, &pending, fresh);
+            let theirs = self.peer_hashes(keyspace, &pending, fresh);
             let (ours, theirs) = join(ours, theirs).await;
-            let leaves = descent.tell(&asked, &ours?, &theirs?);
+            let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
             for leaves in leaves.chunks(LEAVES_MAX) {
-                self.exchange(keyspace, leaves).await?;
+                self.repair_leaves(keyspace, leaves).await?;
             }
         }
     }
 
     /// Raises this node's ballot floor to cover the peer's Paxos promises. Those promises must bind
     /// this node once it votes in the peer's place, or after it has lost its own promises.
-    async fn heed_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
+    async fn adopt_peer_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
         if !keyspace.is_linearizable() {
             return Ok(());
         }
-        let ask = TreeCall { keyspace: keyspace.0, ..TreeCall::default() };
-        let answer = self.call(call::Body::Tree(ask), 0).await.map_err(|error| error.text())?;
+        let request = TreeCall { keyspace: keyspace.0, ..TreeCall::default() };
+        let answer = self.call(call::Body::Tree(request), 0).await.map_err(|error| error.text())?;
         let answer::Body::Tree(answer) = answer else {
             return Err("sent an unexpected response type".into());
         };
-        let done = self.node.store.forget_ballots(answer.ballots).await;
+        let done = self.node.store.raise_ballot_floor(answer.ballots).await;
         done.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
     }
 
-    async fn our_sums(
+    async fn local_hashes(
         &self,
         keyspace: KeyspaceId,
         spans: &[Span],
         fresh: bool,
     ) -> Result<Vec<u128>, String> {
         if fresh {
-            self.tree.freshen().await.map_err(in_words)?;
+            self.tree.refresh().await.map_err(failure_text)?;
         }
-        self.tree.sums(keyspace, spans.to_vec()).await.map_err(in_words)
+        self.tree.hashes(keyspace, spans.to_vec()).await.map_err(failure_text)
     }
 
     async fn call(&self, body: call::Body, bytes: usize) -> Result<answer::Body, CallError> {
@@ -255,10 +256,14 @@ impl Round<'_> {
 
     /// Requests up-to-date hashes, which may take minutes. Empty probe calls detect a dead
     /// connection within the normal timeout in the meantime.
-    async fn call_patiently(&self, ask: TreeCall, bytes: usize) -> Result<answer::Body, CallError> {
-        let gone = async {
+    async fn call_with_probes(
+        &self,
+        request: TreeCall,
+        bytes: usize,
+    ) -> Result<answer::Body, CallError> {
+        let connection_lost = async {
             loop {
-                tokio::time::sleep(PROBE_EVERY).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
                 let probed = self.call(call::Body::Tree(TreeCall::default()), 0).await;
                 if let Err(error @ CallError::Lost(_)) = probed {
                     return error;
@@ -267,12 +272,12 @@ impl Round<'_> {
         };
         let deadline = clock::now() + FRESH_TIMEOUT;
         tokio::select! {
-            answer = self.peer.call_on(Lane::Bulk, call::Body::Tree(ask), bytes, deadline) => answer,
-            error = gone => Err(error),
+            answer = self.peer.call_on(Lane::Bulk, call::Body::Tree(request), bytes, deadline) => answer,
+            error = connection_lost => Err(error),
         }
     }
 
-    async fn their_sums(
+    async fn peer_hashes(
         &self,
         keyspace: KeyspaceId,
         spans: &[Span],
@@ -280,17 +285,17 @@ impl Round<'_> {
     ) -> Result<Vec<u128>, String> {
         let wire = spans.iter().map(|span| TreeSpan { first: span.first, leaves: span.leaves });
         let id = |id: LayoutId| Bytes::from(id.to_bytes().to_vec());
-        let (layout_id, under) = match self.moves {
+        let (layout_id, under) = match self.transition {
             Some((origin, under)) => (id(origin), id(under)),
             None => Default::default(),
         };
         let spans = wire.collect();
         let lossy = self.is_lossy;
-        let ask = TreeCall { keyspace: keyspace.0, spans, fresh, layout_id, under, lossy };
-        let (bytes, count) = (size_of_val(&ask.spans[..]), ask.spans.len());
+        let request = TreeCall { keyspace: keyspace.0, spans, fresh, layout_id, under, lossy };
+        let (bytes, count) = (size_of_val(&request.spans[..]), request.spans.len());
         let answer = match fresh {
-            true => self.call_patiently(ask, bytes).await,
-            false => self.call(call::Body::Tree(ask), bytes).await,
+            true => self.call_with_probes(request, bytes).await,
+            false => self.call(call::Body::Tree(request), bytes).await,
         };
         let answer::Body::Tree(answer) = answer.map_err(|error| error.text())? else {
             return Err("sent an unexpected response type".into());
@@ -303,18 +308,19 @@ impl Round<'_> {
 
     /// Fetches the peer's digests for a key range in a leaf. Returns per-record digests, or digests
     /// of runs of records if `runs` is set and there are many, and whether more remain.
-    async fn their_digests(
+    async fn peer_digests(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
-        (after, through): &Stretch,
+        leaf_index: u32,
+        (after, through): &KeyRange,
         runs: bool,
     ) -> Result<(Vec<(Bytes, Digest)>, Vec<Run>, bool), String> {
         let end = |key: &Option<Key>| key.as_ref().map(|key| key.bytes().clone());
         let (after_key, through_key) =
             (end(after).unwrap_or_default(), end(through).unwrap_or_default());
-        let ask = DigestsCall { keyspace: keyspace.0, place, after_key, through_key, runs };
-        let answer = self.call(call::Body::Digests(ask), 0);
+        let request =
+            DigestsCall { keyspace: keyspace.0, place: leaf_index, after_key, through_key, runs };
+        let answer = self.call(call::Body::Digests(request), 0);
         let answer::Body::Digests(page) = answer.await.map_err(|error| error.text())? else {
             return Err("sent an unexpected response type".into());
         };
@@ -335,51 +341,52 @@ impl Round<'_> {
 
     /// Returns the divergent keys in the window of a leaf that starts after `after`, and the key
     /// after which the next window starts.
-    async fn differing_in(
+    async fn divergent_keys_in_window(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
+        leaf_index: u32,
         after: Option<Key>,
     ) -> Result<(Vec<Bytes>, Option<Key>), String> {
         let window = (after, None);
-        let (theirs, runs, more) = self.their_digests(keyspace, place, &window, true).await?;
+        let (theirs, runs, more) = self.peer_digests(keyspace, leaf_index, &window, true).await?;
         let last = runs.last().map(|run| &run.last).or(theirs.last().map(|(key, _)| key));
         let next = last.filter(|_| more).and_then(|key| Key::new(keyspace, key.clone()).ok());
         let window = (window.0, next.clone());
-        let ours = self.our_digests(keyspace, place, window.clone()).await?;
+        let ours = self.local_digests(keyspace, leaf_index, window.clone()).await?;
         if runs.is_empty() {
-            return Ok((self.unlike_keys(&ours, &theirs), next));
+            return Ok((self.divergent_keys(&ours, &theirs), next));
         }
         let mut keys = Vec::new();
         for stretch in differing_runs(keyspace, window.0.as_ref(), (&runs, more), &ours) {
-            let ours = self.our_digests(keyspace, place, stretch.clone());
-            let theirs = self.all_their_digests(keyspace, place, stretch);
+            let ours = self.local_digests(keyspace, leaf_index, stretch.clone());
+            let theirs = self.all_peer_digests(keyspace, leaf_index, stretch);
             let (ours, theirs) = join(ours, theirs).await;
-            keys.extend(self.unlike_keys(&ours?, &theirs?));
+            keys.extend(self.divergent_keys(&ours?, &theirs?));
         }
         Ok((keys, next))
     }
 
-    async fn our_digests(
+    async fn local_digests(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
-        stretch: Stretch,
+        leaf_index: u32,
+        stretch: KeyRange,
     ) -> Result<Vec<(Bytes, Digest)>, String> {
-        let ours = self.tree.digests(keyspace, place, stretch, usize::MAX).await;
-        Ok(ours.map_err(in_words)?.records)
+        let ours = self.tree.digests(keyspace, leaf_index, stretch, usize::MAX).await;
+        Ok(ours.map_err(failure_text)?.records)
     }
 
-    async fn all_their_digests(
+    async fn all_peer_digests(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
-        (mut after, through): Stretch,
+        leaf_index: u32,
+        (mut after, through): KeyRange,
     ) -> Result<Vec<(Bytes, Digest)>, String> {
         let mut all: Vec<(Bytes, Digest)> = Vec::new();
         loop {
             let stretch = (after, through.clone());
-            let (records, _, more) = self.their_digests(keyspace, place, &stretch, false).await?;
+            let (records, _, more) =
+                self.peer_digests(keyspace, leaf_index, &stretch, false).await?;
             all.extend(records);
             after = all.last().and_then(|(key, _)| Key::new(keyspace, key.clone()).ok());
             if !more {
@@ -388,7 +395,7 @@ impl Round<'_> {
         }
     }
 
-    fn unlike_keys(&self, ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
+    fn divergent_keys(&self, ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
         let mut keys = differing_keys(ours, theirs);
         if self.is_lossy {
             let theirs: BTreeSet<&Bytes> = theirs.iter().map(|(key, _)| key).collect();
@@ -398,44 +405,48 @@ impl Round<'_> {
     }
 
     /// Repairs the divergent keys in up to [`LEAVES_MAX`] leaves, one window at a time.
-    async fn exchange(&mut self, keyspace: KeyspaceId, leaves: &[u32]) -> Result<(), String> {
-        let mut open: Vec<(u32, Option<Key>)> = leaves.iter().map(|place| (*place, None)).collect();
-        let mut unlike = BTreeSet::new();
+    async fn repair_leaves(&mut self, keyspace: KeyspaceId, leaves: &[u32]) -> Result<(), String> {
+        let mut open: Vec<(u32, Option<Key>)> =
+            leaves.iter().map(|leaf_index| (*leaf_index, None)).collect();
+        let mut divergent = BTreeSet::new();
         while !open.is_empty() {
-            self.stand_back().await?;
-            let find =
-                |(place, after): (u32, Option<Key>)| self.differing_in(keyspace, place, after);
-            let places: Vec<u32> = open.iter().map(|(place, _)| *place).collect();
+            self.back_off().await?;
+            let find = |(leaf_index, after): (u32, Option<Key>)| {
+                self.divergent_keys_in_window(keyspace, leaf_index, after)
+            };
+            let leaf_indexes: Vec<u32> = open.iter().map(|(leaf_index, _)| *leaf_index).collect();
             let found = join_all(std::mem::take(&mut open).into_iter().map(find)).await;
             let mut differing = Vec::new();
-            for (place, found) in places.into_iter().zip(found) {
+            for (leaf_index, found) in leaf_indexes.into_iter().zip(found) {
                 let (keys, next) = found?;
-                open.extend(next.map(|next| (place, Some(next))));
-                unlike.extend((!keys.is_empty()).then_some(place));
+                open.extend(next.map(|next| (leaf_index, Some(next))));
+                divergent.extend((!keys.is_empty()).then_some(leaf_index));
                 differing.extend(keys.into_iter().filter_map(|key| Key::new(keyspace, key).ok()));
             }
-            self.mend_all(keyspace, &differing).await?;
+            self.repair_keys(keyspace, &differing).await?;
         }
-        for place in leaves.iter().filter(|place| !unlike.contains(place)) {
+        for leaf_index in leaves.iter().filter(|leaf_index| !divergent.contains(leaf_index)) {
             if self.suspects.len() < SUSPECTS_MAX {
-                self.suspects.push((keyspace, *place));
+                self.suspects.push((keyspace, *leaf_index));
             }
         }
         Ok(())
     }
 
-    async fn mend_all(&mut self, keyspace: KeyspaceId, differing: &[Key]) -> Result<(), String> {
+    async fn repair_keys(&mut self, keyspace: KeyspaceId, differing: &[Key]) -> Result<(), String> {
         for keys in differing.chunks(KEYS_MAX) {
-            self.stand_back().await?;
-            let mended = join_all(keys.iter().map(|key| self.mend(key))).await;
-            let repaired = mended.iter().filter(|it| matches!(it, Mended::Repaired)).count() as u64;
+            self.back_off().await?;
+            let outcomes = join_all(keys.iter().map(|key| self.repair_key(key))).await;
+            let repaired =
+                outcomes.iter().filter(|it| matches!(it, KeyRepairOutcome::Repaired)).count()
+                    as u64;
             if let Some(on_repaired) = self.on_repaired {
                 on_repaired(repaired);
             }
-            for (key, it) in keys.iter().zip(mended) {
-                if let Mended::Left(why) = it {
-                    (self.left, self.why) = (self.left + 1, why);
-                    self.unlike.add_key(keyspace, key.token());
+            for (key, it) in keys.iter().zip(outcomes) {
+                if let KeyRepairOutcome::Failed(why) = it {
+                    (self.unrepaired, self.why) = (self.unrepaired + 1, why);
+                    self.divergent.add_key(keyspace, key.token());
                 }
             }
         }
@@ -444,46 +455,52 @@ impl Round<'_> {
 
     /// Merges both copies of a key, writes the result to each side that is behind, and repairs
     /// corrupt copies.
-    async fn mend(&self, key: &Key) -> Mended {
+    async fn repair_key(&self, key: &Key) -> KeyRepairOutcome {
         let deadline = clock::now() + KEY_TIMEOUT;
         let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
-        let ours = read_healed(node, cluster, (Lane::Bulk, node.uid), key, None, deadline);
-        let theirs = read_healed(node, cluster, (Lane::Bulk, peer), key, None, deadline);
+        let ours = read_with_repair(node, cluster, (Lane::Bulk, node.uid), key, None, deadline);
+        let theirs = read_with_repair(node, cluster, (Lane::Bulk, peer), key, None, deadline);
         let (ours, theirs) = join(ours, theirs).await;
-        let (ours, theirs) = match (self.readable(ours), self.readable(theirs)) {
+        let (ours, theirs) = match (self.object_from_read(ours), self.object_from_read(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
-            (Err(error), _) => return left("failed to read the local copy", &error),
-            (_, Err(error)) => return left("failed to read the peer's copy", &error),
+            (Err(error), _) => return failed_repair("failed to read the local copy", &error),
+            (_, Err(error)) => return failed_repair("failed to read the peer's copy", &error),
         };
         // If this node is taking over the peer's data, whatever the peer has lost is missing here
         // too. Mark the copy as partial so that the key does not appear absent.
-        let takes_over =
-            self.moves.is_some() || (self.on_repaired.is_some() && !node.vote.is_given());
+        let takes_over = self.transition.is_some()
+            || (self.on_repaired.is_some() && !node.read_eligibility.is_eligible());
         let is_missing = takes_over && theirs.is_partial() && !ours.is_partial();
         let theirs = theirs.with_partial(is_missing);
-        let mut joined = ours.clone();
-        joined.merge(&theirs);
-        let (we_lack, they_lack) = (!ours.agrees_with(&joined), !theirs.agrees_with(&joined));
+        let mut merged = ours.clone();
+        merged.merge(&theirs);
+        let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
         if they_lack {
-            let sent =
-                merge_on(cluster, (Lane::Bulk, peer), key, joined.encode().into(), None, deadline)
-                    .await;
+            let sent = merge_remote(
+                cluster,
+                (Lane::Bulk, peer),
+                key,
+                merged.encode().into(),
+                None,
+                deadline,
+            )
+            .await;
             if let Err(error) = sent {
-                return left("failed to send the merged copy", &error);
+                return failed_repair("failed to send the merged copy", &error);
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
         if (we_lack || is_missing)
-            && let Err(failure) = merge_here(node, key, theirs).await
+            && let Err(failure) = merge_local(node, key, theirs).await
         {
-            return Mended::Left(in_words(failure));
+            return KeyRepairOutcome::Failed(failure_text(failure));
         }
         if key.keyspace().is_linearizable() {
-            return self.settle(key, !we_lack && !they_lack, owed, deadline).await;
+            return self.repair_register(key, !we_lack && !they_lack, owed, deadline).await;
         }
         match we_lack || they_lack || is_missing {
-            true => Mended::Repaired,
-            false => Mended::Equal,
+            true => KeyRepairOutcome::Repaired,
+            false => KeyRepairOutcome::Equal,
         }
     }
 
@@ -495,43 +512,44 @@ impl Round<'_> {
     /// peer had when it was read. Later decisions do not depend on anything that this node has
     /// lost, and waiting for equality could take forever on a frequently written key. Updating the
     /// peer may also require this node's vote, which it regains only once it is in sync.
-    async fn settle(
+    async fn repair_register(
         &self,
         key: &Key,
         was_equal: bool,
         owed: Option<Object>,
         until: Instant,
-    ) -> Mended {
+    ) -> KeyRepairOutcome {
         let (node, cluster, lane) = (self.node, self.cluster, Lane::Bulk);
         let ours_now = read_copy(node, cluster, (lane, node.uid), key, None, until);
         let theirs_now = read_copy(node, cluster, (lane, self.peer.uid), key, None, until);
         let (Ok(ours_now), Ok(theirs_now)) = join(ours_now, theirs_now).await else {
-            return Mended::Left("failed to re-read the key after merging".into());
+            return KeyRepairOutcome::Failed("failed to re-read the key after merging".into());
         };
         let (ours_now, theirs_now) = (ours_now.object, theirs_now.object);
         let is_nothing = ours_now.clock().is_empty() && theirs_now.clock().is_empty();
         if ours_now.agrees_with(&theirs_now) && !is_nothing {
-            return if was_equal { Mended::Equal } else { Mended::Repaired };
+            return if was_equal { KeyRepairOutcome::Equal } else { KeyRepairOutcome::Repaired };
         }
-        let ours_now = Register::of(ours_now);
-        let has_all = owed.is_some_and(|owed| ours_now.has_all_of(&Register::of(owed)));
+        let ours_now = Register::from_object(ours_now);
+        let has_all =
+            owed.is_some_and(|owed| ours_now.is_up_to_date_with(&Register::from_object(owed)));
         if has_all && !is_nothing {
-            return Mended::Repaired;
+            return KeyRepairOutcome::Repaired;
         }
-        match proposer::level(node, key, until).await {
-            Err(_) if has_all => Mended::Repaired,
-            Ok(()) => Mended::Repaired,
-            Err(failure) => Mended::Left(in_words(failure)),
+        match proposer::synchronize_key(node, key, until).await {
+            Err(_) if has_all => KeyRepairOutcome::Repaired,
+            Ok(()) => KeyRepairOutcome::Repaired,
+            Err(failure) => KeyRepairOutcome::Failed(failure_text(failure)),
         }
     }
 
     /// Extracts the object from a read result. A corrupt copy that cannot be repaired yet is an
     /// error for a repair round. It does not block rebalancing, because it holds nothing readable
     /// to transfer.
-    fn readable(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
+    fn object_from_read(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
         match held {
-            Err(error) if error.is_damaged_copy() && self.on_repaired.is_none() => {
-                Ok(Object::damaged())
+            Err(error) if error.is_corrupt_copy() && self.on_repaired.is_none() => {
+                Ok(Object::corrupt())
             }
             held => held.map(|held| held.object),
         }
@@ -540,19 +558,19 @@ impl Round<'_> {
     /// Rechecks leaves whose hashes differ although their records match. Usually a write arrived
     /// between the two checkpoints or the peer's hash is wrong, and the local hash is correct. If
     /// the local hash is still wrong after a new checkpoint, the leaf is rebuilt.
-    async fn look_again(&mut self) -> Result<(), String> {
+    async fn recheck_suspect_leaves(&mut self) -> Result<(), String> {
         let mut suspects = std::mem::take(&mut self.suspects);
         for after_checkpoint in [false, true] {
             if suspects.is_empty() {
                 return Ok(());
             }
             if after_checkpoint {
-                self.tree.freshen().await.map_err(in_words)?;
+                self.tree.refresh().await.map_err(failure_text)?;
             }
             let mut wrong = Vec::new();
-            for (keyspace, place) in suspects {
-                if self.tree.seems_wrong(keyspace, place).await.map_err(in_words)? {
-                    wrong.push((keyspace, place));
+            for (keyspace, leaf_index) in suspects {
+                if self.tree.has_hash_mismatch(keyspace, leaf_index).await.map_err(failure_text)? {
+                    wrong.push((keyspace, leaf_index));
                 }
             }
             suspects = wrong;
@@ -561,36 +579,36 @@ impl Round<'_> {
         if self.node.store.compaction().borrow().running {
             return Ok(());
         }
-        for (keyspace, place) in suspects {
-            let rebuilt = self.tree.rebuild(keyspace, vec![place]).await;
-            self.rebuilt += rebuilt.map_err(in_words)?;
+        for (keyspace, leaf_index) in suspects {
+            let rebuilt = self.tree.rebuild(keyspace, vec![leaf_index]).await;
+            self.rebuilt += rebuilt.map_err(failure_text)?;
         }
         Ok(())
     }
 
     /// Backs off while the peer is busy with client requests. Returns an error if the round must be
     /// aborted.
-    async fn stand_back(&self) -> Result<(), String> {
-        let until = clock::now() + STAND_BACK_MAX;
+    async fn back_off(&self) -> Result<(), String> {
+        let until = clock::now() + BACKOFF_MAX;
         loop {
-            if self.node.intake.is_stopping() {
+            if self.node.admission.is_stopping() {
                 return Err("this node is stopping".into());
             }
             if !self.peer.is_usable() {
-                return Err(self.peer.why_not());
+                return Err(self.peer.unavailable_reason());
             }
             if !self.peer.is_busy() || clock::now() >= until {
                 return Ok(());
             }
-            tokio::time::sleep(STAND_BACK_STEP).await;
+            tokio::time::sleep(BACKOFF_STEP).await;
         }
     }
 }
 
-fn left(what: &str, error: &CallError) -> Mended {
-    Mended::Left(format!("{what}: {}", error.text()))
+fn failed_repair(what: &str, error: &CallError) -> KeyRepairOutcome {
+    KeyRepairOutcome::Failed(format!("{what}: {}", error.text()))
 }
 
-fn in_words(failure: Failure) -> String {
+fn failure_text(failure: Failure) -> String {
     CallError::Refused(failure).text()
 }

@@ -8,7 +8,7 @@
 
 mod retire;
 
-use super::merkle_tree::Tree;
+use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -20,10 +20,10 @@ use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::repair::reap::{self, Ripening, Say, Stays};
+use kvd_core::repair::reap::{self, CollectionBlocker, GracePeriodTracker, TombstoneStatus};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use kvd_storage::{Left, Store};
+use kvd_storage::{RecordState, Store};
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
     call,
@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 
 /// The default tombstone grace period: how long all replicas must have held a tombstone before it
 /// is removed.
-pub const AFTER: Duration = Duration::from_secs(600);
+pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Maximum number of tombstones in one query. With the longest keys, a query is 2 MiB.
 pub const BATCH_MAX: usize = 512;
@@ -43,71 +43,76 @@ const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
 /// Approximate memory limit for tracking tombstones in their grace period. Further tombstones are
 /// handled once these are removed.
-const RIPENING_BYTES: usize = 32 * 1024 * 1024;
+const GRACE_TRACKER_BYTES: usize = 32 * 1024 * 1024;
 
 /// Upper bound on the interval between collection passes. `PASS_INTERVAL_MIN` is the lower bound.
-const WALK_EVERY_MAX: Duration = Duration::from_secs(300);
-const WALK_EVERY_MIN: Duration = Duration::from_secs(1);
+const PASS_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const PASS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Timeout for a query, which the member answers from disk.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause between batches, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// The tombstone collector of a node.
-pub struct Gc {
+pub struct TombstoneCollector {
     node: Arc<Node>,
-    tree: Arc<Tree>,
+    tree: Arc<MerkleTree>,
     /// The grace period. `None` disables automatic collection; a pass requested by an operator then
     /// uses the default.
-    after: Option<Duration>,
+    grace_period: Option<Duration>,
     view: Mutex<GcView>,
-    wanted: Notify,
+    wakeup: Notify,
 }
 
-impl Gc {
+impl TombstoneCollector {
     /// Creates the tombstone collector for a node.
-    pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, after: Option<Duration>) -> Arc<Self> {
+    pub fn new(node: &Arc<Node>, tree: &Arc<MerkleTree>, after: Option<Duration>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
-            after,
+            grace_period: after,
             view: Mutex::default(),
-            wanted: Notify::new(),
+            wakeup: Notify::new(),
         })
     }
 
     /// Runs collection passes until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let every = self.after.unwrap_or(WALK_EVERY_MAX) / 4;
-        let every = every.clamp(WALK_EVERY_MIN, WALK_EVERY_MAX);
-        let mut ripening = Ripening::new(RIPENING_BYTES);
-        let mut retiring = Ripening::new(RIPENING_BYTES);
+        let period = self.grace_period.unwrap_or(PASS_INTERVAL_MAX) / 4;
+        let period = period.clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
+        let mut grace_tracker = GracePeriodTracker::new(GRACE_TRACKER_BYTES);
+        let mut retiring = GracePeriodTracker::new(GRACE_TRACKER_BYTES);
         loop {
-            let asked = tokio::select! {
-                () = self.wanted.notified() => true,
-                () = tokio::time::sleep(every), if self.after.is_some() => false,
+            let is_requested = tokio::select! {
+                () = self.wakeup.notified() => true,
+                () = tokio::time::sleep(period), if self.grace_period.is_some() => false,
             };
             let Ok(cluster) = self.node.cluster() else { continue };
             {
                 let mut view = self.view();
                 (view.running, view.started_at_ms) = (true, clock::now_ms());
             }
-            let mut walk = Walk {
+            let mut walk = CollectionPass {
                 gc: &self,
                 node: &self.node,
                 cluster: &cluster,
                 members: cluster.layout.members().iter().map(|member| member.uid).collect(),
-                after: self.after.unwrap_or(AFTER),
-                ripening: &mut ripening,
-                stays: BTreeMap::new(),
-                reaped: 0,
-                subject: Subject::Tombstones,
+                grace_period: self.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD),
+                grace_tracker: &mut grace_tracker,
+                blocked: BTreeMap::new(),
+                collected: 0,
+                subject: CollectionTarget::Tombstones,
             };
-            let outcome = walk.run(asked).await;
-            let (reaped, waiting, stays) = (walk.reaped, walk.ripening.len(), walk.in_words());
-            let mut walk = Walk { ripening: &mut retiring, subject: Subject::Actors, ..walk };
+            let outcome = walk.run(is_requested).await;
+            let (reaped, waiting, stays) =
+                (walk.collected, walk.grace_tracker.len(), walk.describe_blocked());
+            let mut walk = CollectionPass {
+                grace_tracker: &mut retiring,
+                subject: CollectionTarget::Actors,
+                ..walk
+            };
             let outcome = outcome.and(walk.retire_actors().await);
             {
                 let mut view = self.view();
@@ -131,14 +136,14 @@ impl Gc {
 
     /// Starts a collection pass or reports its status, on every node or on the node named in the
     /// request.
-    pub async fn everywhere(&self, request: GcRequest) -> Result<GcReply, Failure> {
-        let ask = GcCall { run: request.run };
-        let understand = |answer| match answer {
+    pub async fn handle_request(&self, request: GcRequest) -> Result<GcReply, Failure> {
+        let params = GcCall { run: request.run };
+        let extract = |answer| match answer {
             answer::Body::Gc(view) => Some(view),
             _ => None,
         };
-        let (body, here) = (call::Body::Gc(ask), || self.here(ask));
-        let answers = survey::ask(&self.node, &request.node, body, here, understand).await?;
+        let (body, here) = (call::Body::Gc(params), || self.handle_local(params));
+        let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<GcView, String>)| {
             outcome.unwrap_or_else(|error| GcView { node, error, ..Default::default() })
         };
@@ -146,9 +151,9 @@ impl Gc {
     }
 
     /// Starts a collection pass or reports its status on this node.
-    pub fn here(&self, ask: GcCall) -> GcView {
-        if ask.run {
-            self.wanted.notify_one();
+    pub fn handle_local(&self, params: GcCall) -> GcView {
+        if params.run {
+            self.wakeup.notify_one();
         }
         let mut view = self.view().clone();
         view.node = self.node.name();
@@ -161,82 +166,90 @@ impl Gc {
 
     /// Reports this node's state for each tombstone in the query, after removing them if the query
     /// asks for that.
-    pub async fn asked(&self, ask: ReapCall) -> Result<ReapAnswer, Failure> {
+    pub async fn handle_query(&self, params: ReapCall) -> Result<ReapAnswer, Failure> {
         let node = &self.node;
         let cluster = node.cluster()?;
         // During a layout transition, additional nodes may still hold the deleted values.
         let is_settled = cluster.history.is_settled();
-        if ask.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
+        if params.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
         }
-        if ask.tombstones.len() > BATCH_MAX {
-            return Err(errors::argument("too many tombstones", format!("at most {BATCH_MAX}")));
+        if params.tombstones.len() > BATCH_MAX {
+            return Err(errors::invalid_argument(
+                "too many tombstones",
+                format!("at most {BATCH_MAX}"),
+            ));
         }
-        if ask.horizons {
-            return ttl_purge::report(node, &self.tree, &cluster, ask.tombstones).await;
+        if params.horizons {
+            return ttl_purge::report_horizons(node, &self.tree, &cluster, params.tombstones).await;
         }
         let parse = |it: Tombstone| {
             let digest = it.digest[..].try_into().map(u128::from_be_bytes);
-            let digest = digest.map_err(|_| errors::argument("invalid tombstone digest", "it must be 16 bytes long"))?;
+            let digest = digest.map_err(|_| {
+                errors::invalid_argument("invalid tombstone digest", "it must be 16 bytes long")
+            })?;
             Ok((key_from_peer(it.keyspace, it.key)?, Digest(digest)))
         };
         let tombstones: Vec<(Key, Digest)> =
-            ask.tombstones.into_iter().map(parse).collect::<Result<_, Failure>>()?;
-        if ask.remove && !ask.retire {
-            let removing =
-                tombstones.iter().map(|(key, digest)| node.store.reap(key.clone(), *digest));
+            params.tombstones.into_iter().map(parse).collect::<Result<_, Failure>>()?;
+        if params.remove && !params.retire {
+            let removing = tombstones
+                .iter()
+                .map(|(key, digest)| node.store.collect_tombstone(key.clone(), *digest));
             for removed in removing.collect::<Vec<_>>() {
                 let removed = removed.await.map_err(|_| errors::storage_dropped())?;
                 removed.map_err(|error| store_failure(&error))?;
             }
         }
-        let votes = node.vote.is_given();
+        let is_read_eligible = node.read_eligibility.is_eligible();
         let members = cluster.layout.members().iter();
         let mut targets: BTreeSet<Uid> = members.map(|member| member.uid).collect();
         let now_ms = clock::now_ms();
-        let says = self.tree.read(move |store| {
+        let statuses = self.tree.read(move |store| {
             // Check every member, even those without a hint count, because log corruption may have
             // lost the count.
             targets.extend(store.hint_totals().into_keys());
-            let say = |(key, digest): &(Key, Digest)| {
+            let status = |(key, digest): &(Key, Digest)| {
                 for target in &targets {
                     if store.hint(*target, key)?.is_some() {
                         return Ok(ReapSay::KeepsHint);
                     }
                 }
-                if ask.retire {
-                    return retire::say(store, key, *digest, votes);
+                if params.retire {
+                    return retire::retirement_status(store, key, *digest, is_read_eligible);
                 }
-                Ok(match store.left(key, now_ms)? {
-                    Left::Nothing if votes => ReapSay::Clear,
-                    Left::Tombstone(there) if votes && there == *digest => ReapSay::Holds,
+                Ok(match store.record_state(key, now_ms)? {
+                    RecordState::Absent if is_read_eligible => ReapSay::Clear,
+                    RecordState::Tombstone(stored) if is_read_eligible && stored == *digest => {
+                        ReapSay::Holds
+                    }
                     _ => ReapSay::Lacks,
                 })
             };
-            tombstones.iter().map(say).collect::<Result<Vec<_>, _>>()
+            tombstones.iter().map(status).collect::<Result<Vec<_>, _>>()
         });
-        let says = says.await?.into_iter().map(i32::from).collect();
-        Ok(ReapAnswer { says, ..ReapAnswer::default() })
+        let statuses = statuses.await?.into_iter().map(i32::from).collect();
+        Ok(ReapAnswer { says: statuses, ..ReapAnswer::default() })
     }
 }
 
 /// One pass over this node's tombstones.
-struct Walk<'a> {
-    gc: &'a Gc,
+struct CollectionPass<'a> {
+    gc: &'a TombstoneCollector,
     node: &'a Arc<Node>,
     cluster: &'a Arc<Cluster>,
     members: BTreeSet<Uid>,
-    after: Duration,
-    ripening: &'a mut Ripening,
+    grace_period: Duration,
+    grace_tracker: &'a mut GracePeriodTracker,
     /// The number of tombstones that must be kept, by blocking node and reason.
-    stays: BTreeMap<(Uid, &'static str), u64>,
-    reaped: u64,
-    subject: Subject,
+    blocked: BTreeMap<(Uid, &'static str), u64>,
+    collected: u64,
+    subject: CollectionTarget,
 }
 
 /// What the members are asked to agree on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Subject {
+enum CollectionTarget {
     Tombstones,
     Actors,
 }
@@ -245,16 +258,16 @@ enum Subject {
 struct Candidate {
     key: Key,
     digest: Digest,
-    homes: BTreeSet<Uid>,
+    primaries: BTreeSet<Uid>,
 }
 
-impl Walk<'_> {
-    async fn run(&mut self, asked: bool) -> Result<(), String> {
-        if asked {
+impl CollectionPass<'_> {
+    async fn run(&mut self, is_requested: bool) -> Result<(), String> {
+        if is_requested {
             // Checkpoint first, because recent deletes are not in the tombstone index yet.
-            self.gc.tree.freshen().await.map_err(|failure| failure.what)?;
+            self.gc.tree.refresh().await.map_err(|failure| failure.what)?;
         }
-        self.ripening.begin_walk();
+        self.grace_tracker.begin_scan();
         let mut after: Option<Key> = None;
         loop {
             self.wait_for_turn().await?;
@@ -262,50 +275,50 @@ impl Walk<'_> {
             let page = self.gc.tree.read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
-            self.see_to(page).await?;
+            self.collect_batch(page).await?;
         }
         let now_ms = clock::now_ms();
         let mut after: Option<(u64, Key)> = None;
         loop {
             self.wait_for_turn().await?;
-            let read = move |store: &Store| store.ended(after.as_ref(), now_ms, BATCH_MAX);
+            let read = move |store: &Store| store.expired_keys(after.as_ref(), now_ms, BATCH_MAX);
             let page = self.gc.tree.read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
             let layout = &self.cluster.layout;
-            let is_asked_about = |(ends_ms, key): &(u64, Key)| {
+            let needs_query = |(ends_ms, key): &(u64, Key)| {
                 let keyspace = layout.keyspace_by_id(key.keyspace());
                 keyspace.is_some_and(|it| reap::needs_agreement(*ends_ms, it.ttl_max_ms, now_ms))
             };
-            let keys = page.into_iter().filter(is_asked_about).map(|(_, key)| key).collect();
-            self.see_to(keys).await?;
+            let keys = page.into_iter().filter(needs_query).map(|(_, key)| key).collect();
+            self.collect_batch(keys).await?;
         }
-        self.ripening.end_walk();
+        self.grace_tracker.end_scan();
         Ok(())
     }
 
     async fn wait_for_turn(&self) -> Result<(), String> {
-        self.node.intake.yield_to_requests().await;
-        self.all_there()
+        self.node.admission.yield_to_requests().await;
+        self.check_all_members_available()
     }
 
     /// Collects the tombstones among `keys` that this node drives and whose grace period has
     /// elapsed.
-    async fn see_to(&mut self, keys: Vec<Key>) -> Result<(), String> {
+    async fn collect_batch(&mut self, keys: Vec<Key>) -> Result<(), String> {
         let candidates = self.candidates(keys).await.map_err(|failure| failure.what)?;
         if candidates.is_empty() {
             return Ok(());
         }
-        let ripe = self.ripe(candidates).await;
-        self.reap(ripe).await?;
+        let confirmed = self.confirm_candidates(candidates).await;
+        self.remove_tombstones(confirmed).await?;
         tokio::time::sleep(BATCH_PAUSE).await;
         Ok(())
     }
 
     /// Checks that the layout is settled and all members are reachable. Nothing can be collected
     /// otherwise.
-    fn all_there(&self) -> Result<(), String> {
-        if self.node.intake.is_stopping() {
+    fn check_all_members_available(&self) -> Result<(), String> {
+        if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
         }
         if !self.cluster.history.is_settled() {
@@ -315,7 +328,7 @@ impl Walk<'_> {
             None => Ok(()),
             Some(absent) => {
                 let name = self.cluster.name_of(absent.uid);
-                Err(format!("waiting for {name}: {}", absent.why_not()))
+                Err(format!("waiting for {name}: {}", absent.unavailable_reason()))
             }
         }
     }
@@ -324,16 +337,19 @@ impl Walk<'_> {
     fn replicas_if_driver(&self, key: &Key) -> Option<BTreeSet<Uid>> {
         let layout = &self.cluster.layout;
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
-        let homes = preference::homes(layout, keyspace.n, key.token()).into_iter().collect();
-        (reap::driver(&homes, key.token()) == Some(self.node.uid)).then_some(homes)
+        let primaries =
+            preference::primaries(layout, keyspace.n, key.token()).into_iter().collect();
+        (reap::collection_driver(&primaries, key.token()) == Some(self.node.uid))
+            .then_some(primaries)
     }
 
     /// Reads the tombstones of the keys that this node drives. The other keys, typically two
     /// thirds, are not read.
     async fn candidates(&self, keys: Vec<Key>) -> Result<Vec<Candidate>, Failure> {
         let ours = keys.into_iter().filter_map(|key| {
-            let homes = self.replicas_if_driver(&key).filter(|_| self.ripening.wants(&key))?;
-            Some((key, homes))
+            let primaries =
+                self.replicas_if_driver(&key).filter(|_| self.grace_tracker.can_track(&key))?;
+            Some((key, primaries))
         });
         let ours: Vec<(Key, BTreeSet<Uid>)> = ours.collect();
         if ours.is_empty() {
@@ -344,9 +360,9 @@ impl Walk<'_> {
             .tree
             .read(move |store| {
                 let mut candidates = Vec::new();
-                for (key, homes) in ours {
-                    if let Left::Tombstone(digest) = store.left(&key, now_ms)? {
-                        candidates.push(Candidate { key, digest, homes });
+                for (key, primaries) in ours {
+                    if let RecordState::Tombstone(digest) = store.record_state(&key, now_ms)? {
+                        candidates.push(Candidate { key, digest, primaries });
                     }
                 }
                 Ok(candidates)
@@ -356,44 +372,55 @@ impl Walk<'_> {
 
     /// Queries every member about the candidates. Returns those that all members have confirmed for
     /// the whole grace period.
-    async fn ripe(&mut self, candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let said = self.ask_all(&candidates, false).await;
+    async fn confirm_candidates(&mut self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let responses = self.query_members(&candidates, false).await;
         let now_ms = self.node.started.elapsed().as_millis() as u64;
-        let after_ms = self.after.as_millis() as u64;
-        let mut ripe = Vec::new();
+        let after_ms = self.grace_period.as_millis() as u64;
+        let mut confirmed = Vec::new();
         for (at, it) in candidates.into_iter().enumerate() {
-            let said = said.iter().filter_map(|(uid, says)| Some((*uid, *says.get(at)?)));
-            match reap::judge(&it.homes, &self.members, &said.collect()) {
-                Ok(()) if self.ripening.agreed(&it.key, it.digest, now_ms, after_ms) => {
-                    ripe.push(it)
+            let responses =
+                responses.iter().filter_map(|(uid, statuses)| Some((*uid, *statuses.get(at)?)));
+            match reap::check_collectable(&it.primaries, &self.members, &responses.collect()) {
+                Ok(())
+                    if self
+                        .grace_tracker
+                        .record_confirmation(&it.key, it.digest, now_ms, after_ms) =>
+                {
+                    confirmed.push(it)
                 }
                 Ok(()) => {}
                 Err(stays) => {
-                    self.ripening.forget(&it.key);
+                    self.grace_tracker.remove(&it.key);
                     let why = match stays {
-                        Stays::Unheard(uid) => (uid, "did not respond"),
-                        Stays::Lacks(uid) => (uid, "does not hold the same tombstone"),
-                        Stays::KeepsHint(uid) => (uid, "has pending hints for these keys"),
+                        CollectionBlocker::NoResponse(uid) => (uid, "did not respond"),
+                        CollectionBlocker::MissingTombstone(uid) => {
+                            (uid, "does not hold the same tombstone")
+                        }
+                        CollectionBlocker::HasHint(uid) => {
+                            (uid, "has pending hints for these keys")
+                        }
                     };
-                    *self.stays.entry(why).or_default() += 1;
+                    *self.blocked.entry(why).or_default() += 1;
                 }
             }
         }
-        ripe
+        confirmed
     }
 
     /// Tells every primary replica to remove these tombstones.
-    async fn reap(&mut self, ripe: Vec<Candidate>) -> Result<(), String> {
-        if ripe.is_empty() {
+    async fn remove_tombstones(&mut self, confirmed: Vec<Candidate>) -> Result<(), String> {
+        if confirmed.is_empty() {
             return Ok(());
         }
-        let gone = self.ask_all(&ripe, true).await;
-        for (at, it) in ripe.iter().enumerate() {
-            self.ripening.forget(&it.key);
+        let gone = self.query_members(&confirmed, true).await;
+        for (at, it) in confirmed.iter().enumerate() {
+            self.grace_tracker.remove(&it.key);
             let is_gone = |home: &Uid| {
-                gone.get(home).and_then(|says| says.get(at)).is_some_and(|say| *say == Say::Clear)
+                gone.get(home)
+                    .and_then(|statuses| statuses.get(at))
+                    .is_some_and(|status| *status == TombstoneStatus::NotReplica)
             };
-            self.reaped += u64::from(it.homes.iter().all(is_gone));
+            self.collected += u64::from(it.primaries.iter().all(is_gone));
         }
         match self.members.iter().find(|uid| !gone.contains_key(uid)) {
             None => Ok(()),
@@ -404,54 +431,58 @@ impl Walk<'_> {
 
     /// Queries every member about the candidates, removing them first if `remove` is set. Members
     /// that do not respond are left out of the result.
-    async fn ask_all(&self, about: &[Candidate], remove: bool) -> BTreeMap<Uid, Vec<Say>> {
+    async fn query_members(
+        &self,
+        about: &[Candidate],
+        remove: bool,
+    ) -> BTreeMap<Uid, Vec<TombstoneStatus>> {
         let tombstone = |it: &Candidate| Tombstone {
             keyspace: it.key.keyspace().0,
             key: it.key.bytes().clone(),
             digest: Bytes::copy_from_slice(&it.digest.0.to_be_bytes()),
         };
-        let ask = ReapCall {
+        let params = ReapCall {
             tombstones: about.iter().map(tombstone).collect(),
             remove,
-            retire: self.subject == Subject::Actors,
+            retire: self.subject == CollectionTarget::Actors,
             horizons: false,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
         };
         let bytes = about.iter().map(|it| it.key.bytes().len()).sum();
-        let asking = self.members.iter().map(|uid| {
-            let ask = ask.clone();
+        let queries = self.members.iter().map(|uid| {
+            let params = params.clone();
             async move {
                 let answer = match self.cluster.peers.get(uid) {
-                    None => self.gc.asked(ask).await.ok()?,
+                    None => self.gc.handle_query(params).await.ok()?,
                     Some(peer) => {
-                        let until = clock::now() + ASK_TIMEOUT;
-                        let body = call::Body::Reap(ask);
+                        let until = clock::now() + QUERY_TIMEOUT;
+                        let body = call::Body::Reap(params);
                         match peer.call_on(Lane::Bulk, body, bytes, until).await.ok()? {
                             answer::Body::Reap(answer) => answer,
                             _ => return None,
                         }
                     }
                 };
-                let says: Vec<Say> = answer.says().map(said).collect();
-                (says.len() == about.len()).then_some((*uid, says))
+                let statuses: Vec<TombstoneStatus> = answer.says().map(status_from_wire).collect();
+                (statuses.len() == about.len()).then_some((*uid, statuses))
             }
         });
-        join_all(asking).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
-    fn in_words(&self) -> Vec<String> {
+    fn describe_blocked(&self) -> Vec<String> {
         let words = |((uid, why), keys): (&(Uid, &str), &u64)| {
             format!("{keys} kept: {} {why}", self.cluster.name_of(*uid))
         };
-        self.stays.iter().map(words).collect()
+        self.blocked.iter().map(words).collect()
     }
 }
 
-fn said(say: ReapSay) -> Say {
-    match say {
-        ReapSay::Holds => Say::Holds,
-        ReapSay::Clear => Say::Clear,
-        ReapSay::KeepsHint => Say::KeepsHint,
-        ReapSay::Lacks | ReapSay::Unspecified => Say::Lacks,
+fn status_from_wire(status: ReapSay) -> TombstoneStatus {
+    match status {
+        ReapSay::Holds => TombstoneStatus::HasTombstone,
+        ReapSay::Clear => TombstoneStatus::NotReplica,
+        ReapSay::KeepsHint => TombstoneStatus::HasHint,
+        ReapSay::Lacks | ReapSay::Unspecified => TombstoneStatus::MissingTombstone,
     }
 }

@@ -3,7 +3,7 @@
 
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_cluster::replica::{hand_over, hint_on, is_of_layout, merge_on};
+use kvd_cluster::replica::{is_layout_error, merge_remote, store_hint_remote, write_to_replicas};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// Interval between checks for whether a node with pending hints is reachable again.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of hints that are read from disk in one page or sent concurrently.
 const WINDOW_MAX: usize = 64;
@@ -31,31 +31,31 @@ const WINDOW_START: usize = 8;
 
 /// A batch of hints that takes longer than this halves the window, because client writes compete
 /// for the same disk. The window is also halved if the target is busy with requests.
-const ROUND_SLOW: Duration = Duration::from_millis(50);
+const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(50);
 
 /// Timeout for delivering a hint. It allows for a full window of large values.
-const GIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The hinted handoff service of a node.
-pub struct Hints {
+pub struct HintedHandoff {
     node: Arc<Node>,
     paused: AtomicBool,
     /// The nodes that hints are currently being delivered to.
-    under_way: Mutex<BTreeSet<Uid>>,
-    wanted: Notify,
+    delivering_to: Mutex<BTreeSet<Uid>>,
+    wakeup: Notify,
     /// The last error from handing off hints while this node is leaving the cluster.
-    left: Mutex<Option<String>>,
+    handoff_error: Mutex<Option<String>>,
 }
 
-impl Hints {
+impl HintedHandoff {
     /// Creates the hinted handoff service for a node.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             paused: AtomicBool::new(false),
-            under_way: Mutex::default(),
-            wanted: Notify::new(),
-            left: Mutex::default(),
+            delivering_to: Mutex::default(),
+            wakeup: Notify::new(),
+            handoff_error: Mutex::default(),
         })
     }
 
@@ -68,28 +68,28 @@ impl Hints {
         let node = &self.node;
         loop {
             tokio::select! {
-                () = self.wanted.notified() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = self.wakeup.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
             for (target, totals) in node.store.hint_totals() {
                 if totals.overflowed
-                    && is_level_since(&cluster, target, node.store.overflowed_at(target))
+                    && is_in_sync_since(&cluster, target, node.store.overflowed_at(target))
                 {
-                    drop(node.store.forget_overflow(target)); // retried on the next check if it fails
+                    drop(node.store.clear_overflow(target)); // retried on the next check if it fails
                 }
                 let member = cluster.peers.contains_key(&target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
                 let ready = !member || (usable && !self.is_paused());
-                if ready && lock(&self.under_way).insert(target) {
+                if ready && lock(&self.delivering_to).insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
                     node.spawn(async move {
                         if member {
                             this.deliver(&cluster, target).await;
                         } else {
-                            this.rehome(&cluster, target).await; // the target was removed and will never return
+                            this.redirect_to_replicas(&cluster, target).await; // the target was removed and will never return
                         }
-                        lock(&this.under_way).remove(&target);
+                        lock(&this.delivering_to).remove(&target);
                     });
                 }
             }
@@ -101,7 +101,7 @@ impl Hints {
         let node = &self.node;
         let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START, 0_u64);
         loop {
-            let Some(page) = page(node, target, after.take()).await else { break };
+            let Some(page) = read_page(node, target, after.take()).await else { break };
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             let mut rest = &page[..];
@@ -109,40 +109,40 @@ impl Hints {
                 let (round, more) = rest.split_at(window.min(rest.len()));
                 rest = more;
                 let started = clock::now();
-                let sent = round.iter().map(|hint| give(node, cluster, target, hint));
-                let taken = futures_util::future::join_all(sent).await;
+                let sent = round.iter().map(|hint| deliver_hint(node, cluster, target, hint));
+                let accepted = futures_util::future::join_all(sent).await;
                 let took = started.elapsed();
-                delivered += taken.iter().filter(|taken| **taken).count() as u64;
-                if taken.contains(&false) || self.is_paused() {
-                    return told(node, cluster, target, delivered);
+                delivered += accepted.iter().filter(|accepted| **accepted).count() as u64;
+                if accepted.contains(&false) || self.is_paused() {
+                    return record_delivery_event(node, cluster, target, delivered);
                 }
                 let busy = cluster.peers.get(&target).is_some_and(|peer| peer.is_busy());
-                if busy || took > ROUND_SLOW {
+                if busy || took > SLOW_BATCH_THRESHOLD {
                     window = (window / 2).max(1);
-                    tokio::time::sleep(took.max(ROUND_SLOW)).await; // leave at least half of the time to clients
+                    tokio::time::sleep(took.max(SLOW_BATCH_THRESHOLD)).await; // leave at least half of the time to clients
                 } else {
                     window = (window + WINDOW_START).min(WINDOW_MAX);
                 }
             }
         }
-        told(node, cluster, target, delivered);
+        record_delivery_event(node, cluster, target, delivered);
     }
 
     /// Delivers the hints for a removed node to the current replicas of their keys.
-    async fn rehome(&self, cluster: &Arc<Cluster>, target: Uid) {
+    async fn redirect_to_replicas(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let mut handed = 0_u64;
         let mut after = None::<Key>;
-        while let Some(page) = page(node, target, after.take()).await
+        while let Some(page) = read_page(node, target, after.take()).await
             && let Some((last, _)) = page.last()
         {
             after = Some(last.clone());
             for (key, object) in &page {
-                let until = clock::now() + GIVE_TIMEOUT;
-                if hand_over(node, cluster, key, object, until).await.is_err() {
+                let until = clock::now() + DELIVERY_TIMEOUT;
+                if write_to_replicas(node, cluster, key, object, until).await.is_err() {
                     continue; // retried on the next check
                 }
-                let digest = Digest::of(&record::stored_key(key), object);
+                let digest = Digest::from_object(&record::stored_key(key), object);
                 let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
                 handed += u64::from(matches!(dropped, Ok(Ok(()))));
             }
@@ -150,7 +150,7 @@ impl Hints {
                 break;
             }
         }
-        let _ = node.store.forget_overflow(target).await; // retried on the next check if it fails
+        let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         if handed > 0 {
             let name = cluster.name_of(target);
             let text =
@@ -162,46 +162,47 @@ impl Hints {
     /// Hands off all hints before this node leaves the cluster. Hints for a target that is up are
     /// delivered normally. The others are written to the key's other replicas, and one other node
     /// takes over each hint.
-    pub async fn pass_on(&self, cluster: &Arc<Cluster>) {
+    pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
-        *lock(&self.left) = None;
+        *lock(&self.handoff_error) = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
             if peer.is_some_and(|peer| peer.is_usable()) {
                 continue; // normal delivery handles this target
             }
             let mut after = None::<Key>;
-            while let Some(page) = page(node, target, after.take()).await
+            while let Some(page) = read_page(node, target, after.take()).await
                 && let Some((last, _)) = page.last()
             {
                 after = Some(last.clone());
                 for (key, object) in &page {
-                    if let Err(why) = pass_on_one(node, cluster, target, (key, object)).await {
+                    if let Err(why) = hand_off_hint(node, cluster, target, (key, object)).await {
                         let name = cluster.name_of(target);
-                        *lock(&self.left) = Some(format!("failed to hand off hints for {name}: {why}"));
+                        *lock(&self.handoff_error) =
+                            Some(format!("failed to hand off hints for {name}: {why}"));
                         return; // retried on the next check
                     }
                 }
             }
-            let _ = node.store.forget_overflow(target).await; // retried on the next check if it fails
+            let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         }
     }
 
     /// Returns the reason why this node cannot hand off its hints, if there is one.
-    pub fn held_back(&self) -> Option<String> {
+    pub fn handoff_blocker(&self) -> Option<String> {
         if !self.node.store.hint_totals().values().any(|totals| totals.keys > 0) {
             return None;
         }
         match self.is_paused() {
             true => Some("hint delivery is paused; run: kvctl hints resume".into()),
-            false => lock(&self.left).clone(),
+            false => lock(&self.handoff_error).clone(),
         }
     }
 
     // === Admin commands ===
 
     /// Lists, pauses, resumes or drops hints on every node, or on the node named in the request.
-    pub async fn everywhere(&self, request: HintsRequest) -> Result<HintsReply, Failure> {
+    pub async fn handle_request(&self, request: HintsRequest) -> Result<HintsReply, Failure> {
         let cluster = self.node.cluster()?;
         let target = match request.target.as_str() {
             "" => Vec::new(),
@@ -211,14 +212,14 @@ impl Hints {
                 member.uid.to_bytes().to_vec()
             }
         };
-        let ask = HintsCall { action: request.action, target_uid: target.into() };
-        let understand = |answer| match answer {
+        let params = HintsCall { action: request.action, target_uid: target.into() };
+        let extract = |answer| match answer {
             answer::Body::Hints(view) => Some(view),
             _ => None,
         };
-        let body = call::Body::Hints(ask.clone());
-        let here = || self.here(&ask);
-        let answers = survey::ask(&self.node, &request.node, body, here, understand).await?;
+        let body = call::Body::Hints(params.clone());
+        let here = || self.handle_local(&params);
+        let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<NodeHints, String>)| {
             outcome.unwrap_or_else(|error| NodeHints { node, error, ..Default::default() })
         };
@@ -226,15 +227,15 @@ impl Hints {
     }
 
     /// Lists, pauses, resumes or drops hints on this node.
-    pub fn here(&self, ask: &HintsCall) -> NodeHints {
+    pub fn handle_local(&self, params: &HintsCall) -> NodeHints {
         let node = &self.node;
-        let target = Uid::from_slice(&ask.target_uid);
-        match ask.action() {
+        let target = Uid::from_slice(&params.target_uid);
+        match params.action() {
             HintAction::Unspecified | HintAction::List => {}
             HintAction::Pause => self.paused.store(true, Ordering::Relaxed),
             HintAction::Resume | HintAction::Replay => {
                 self.paused.store(false, Ordering::Relaxed);
-                self.wanted.notify_one();
+                self.wakeup.notify_one();
             }
             HintAction::Drop => {
                 for target in target.into_iter() {
@@ -245,7 +246,7 @@ impl Hints {
         }
         let totals = node.store.hint_totals();
         let name = |uid| node.cluster().map_or_else(|_| format!("{uid}"), |it| it.name_of(uid));
-        let under_way = lock(&self.under_way).clone();
+        let delivering_to = lock(&self.delivering_to).clone();
         let kept = totals.into_iter().filter(|(uid, _)| target.is_none_or(|target| target == *uid));
         let view = |(uid, totals): (Uid, HintTotals)| HintView {
             target: name(uid),
@@ -253,7 +254,7 @@ impl Hints {
             bytes: totals.bytes,
             since_ms: totals.since_ms,
             overflowed: totals.overflowed,
-            delivering: under_way.contains(&uid),
+            delivering: delivering_to.contains(&uid),
         };
         NodeHints {
             node: node.name(),
@@ -266,15 +267,15 @@ impl Hints {
 
 /// Returns whether `target` has reported completing anti-entropy with every other replica since
 /// `at`. If so, it has the writes for which no hints were stored.
-fn is_level_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
-    let told = cluster.peers.get(&target).and_then(|peer| peer.stats());
-    let Some((stats, told_at_ms)) = told else { return false };
-    let told_ago_ms = clock::now_ms().saturating_sub(told_at_ms);
+fn is_in_sync_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
+    let report = cluster.peers.get(&target).and_then(|peer| peer.stats());
+    let Some((stats, reported_at_ms)) = report else { return false };
+    let report_age_ms = clock::now_ms().saturating_sub(reported_at_ms);
     let since_ms = at.elapsed().as_millis() as u64;
-    stats.checks.iter().all(|check| check.ever && check.ago_ms + told_ago_ms < since_ms)
+    stats.checks.iter().all(|check| check.ever && check.ago_ms + report_age_ms < since_ms)
 }
 
-fn told(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
+fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
     if delivered > 0 {
         let name = cluster.name_of(target);
         node.events.add(Level::Ok, format!("delivered {delivered} hints to {name}"));
@@ -283,42 +284,51 @@ fn told(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
 
 /// Delivers one hint and returns whether it succeeded. A hint that was updated in the meantime is
 /// kept.
-async fn give(node: &Arc<Node>, cluster: &Cluster, target: Uid, hint: &(Key, Object)) -> bool {
+async fn deliver_hint(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    target: Uid,
+    hint: &(Key, Object),
+) -> bool {
     let (key, object) = hint;
-    let (to, until) = ((Lane::Bulk, target), clock::now() + GIVE_TIMEOUT);
-    match merge_on(cluster, to, key, object.encode().into(), None, until).await {
+    let (to, until) = ((Lane::Bulk, target), clock::now() + DELIVERY_TIMEOUT);
+    match merge_remote(cluster, to, key, object.encode().into(), None, until).await {
         Ok(()) => {}
         // The target no longer replicates this key, so send the write to the current replicas.
-        Err(error) if is_of_layout(&error) => {
+        Err(error) if is_layout_error(&error) => {
             let Ok(now) = node.cluster() else { return false };
-            if hand_over(node, &now, key, object, until).await.is_err() {
+            if write_to_replicas(node, &now, key, object, until).await.is_err() {
                 return false;
             }
         }
         Err(_) => return false,
     }
-    let digest = Digest::of(&record::stored_key(key), object);
+    let digest = Digest::from_object(&record::stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
     matches!(dropped, Ok(Ok(())))
 }
 
 /// Reads a page of hints for `target`. Corrupt hints cannot be delivered and are dropped;
 /// anti-entropy repairs the writes that the target misses as a result.
-async fn page(node: &Arc<Node>, target: Uid, mut after: Option<Key>) -> Option<Vec<(Key, Object)>> {
+async fn read_page(
+    node: &Arc<Node>,
+    target: Uid,
+    mut after: Option<Key>,
+) -> Option<Vec<(Key, Object)>> {
     loop {
         let store = node.store.clone();
         // This reads from disk, so keep it off the request threads.
         let page = move || store.hints(target, after.as_ref(), WINDOW_MAX);
         let page = blocking::spawn(page).await.ok()?.ok()?; // a storage failure stops the node anyway
         let last = page.last().map(|(key, _)| key.clone());
-        let (damaged, whole): (Vec<_>, Vec<_>) =
+        let (damaged, intact): (Vec<_>, Vec<_>) =
             page.into_iter().partition(|(_, object)| object.is_partial());
         for (key, object) in &damaged {
-            let digest = Digest::of(&record::stored_key(key), object);
+            let digest = Digest::from_object(&record::stored_key(key), object);
             node.store.drop_hint(target, key.clone(), Some(digest)).await.ok()?.ok()?;
         }
-        if !whole.is_empty() || damaged.is_empty() {
-            return Some(whole);
+        if !intact.is_empty() || damaged.is_empty() {
+            return Some(intact);
         }
         after = last;
     }
@@ -330,10 +340,10 @@ async fn page(node: &Arc<Node>, target: Uid, mut after: Option<Key>) -> Option<V
 async fn drop_all(node: &Arc<Node>, target: Uid) {
     let totals = node.store.hint_totals();
     let keeps_some = totals.get(&target).is_some_and(|totals| totals.keys > 0);
-    if keeps_some && !matches!(node.store.note_overflow(target).await, Ok(Ok(()))) {
+    if keeps_some && !matches!(node.store.record_overflow(target).await, Ok(Ok(()))) {
         return;
     }
-    while let Some(page) = page(node, target, None).await
+    while let Some(page) = read_page(node, target, None).await
         && !page.is_empty()
     {
         for (key, _) in page {
@@ -344,24 +354,24 @@ async fn drop_all(node: &Arc<Node>, target: Uid) {
     }
 }
 
-async fn pass_on_one(
+async fn hand_off_hint(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
     target: Uid,
     (key, object): (&Key, &Object),
 ) -> Result<(), String> {
-    let until = clock::now() + GIVE_TIMEOUT;
-    hand_over(node, cluster, key, object, until).await?;
+    let until = clock::now() + DELIVERY_TIMEOUT;
+    write_to_replicas(node, cluster, key, object, until).await?;
     if cluster.layout.member(target).is_some() {
         let members = cluster.layout.members().iter().map(|member| member.uid);
         let mut keepers = members.filter(|uid| *uid != target && *uid != node.uid);
         let up = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
         let keeper = keepers.find(up).ok_or("no other node is up to take over the hint")?;
         let encoded = object.encode().into();
-        let kept = hint_on(cluster, keeper, target, key, encoded, until).await;
+        let kept = store_hint_remote(cluster, keeper, target, key, encoded, until).await;
         kept.map_err(|error| format!("{}: {}", cluster.name_of(keeper), error.text()))?;
     }
-    let digest = Digest::of(&record::stored_key(key), object);
+    let digest = Digest::from_object(&record::stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
     dropped.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
 }

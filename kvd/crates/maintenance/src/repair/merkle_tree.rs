@@ -6,11 +6,11 @@ use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::store_errors::store_failure;
 use kvd_core::id::KeyspaceId;
-use kvd_core::repair::anti_entropy::{self, SPANS_MAX, Stretch};
+use kvd_core::repair::anti_entropy::{self, KeyRange, SPANS_MAX};
 use kvd_core::repair::merkle::{self, Leaf, Span};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
-use kvd_storage::{Digests, Store, StoreError};
+use kvd_storage::{DigestPage, Store, StoreError};
 use proto::v1::{DigestsAnswer, DigestsCall, KeyDigest, TreeAnswer, TreeCall};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,26 +37,26 @@ pub const DIGESTS_MAX: usize = 64 * 1024;
 const LISTED_MAX: usize = 4 * anti_entropy::RUN_RECORDS;
 
 /// Access to a node's Merkle tree, with shared limits on reads and checkpoints.
-pub struct Tree {
+pub struct MerkleTree {
     store: Store,
     /// The start time and duration of the last checkpoint requested by anti-entropy.
     checkpointed: Mutex<Option<(Instant, Duration)>>,
     reads: Semaphore,
 }
 
-impl Tree {
+impl MerkleTree {
     /// Creates the Merkle tree accessor for a store.
-    pub fn of(store: Store) -> Arc<Self> {
+    pub fn new(store: Store) -> Arc<Self> {
         Arc::new(Self { store, checkpointed: Mutex::default(), reads: Semaphore::new(READS_MAX) })
     }
 
     /// Waits until the hashes cover every write acknowledged before this call. Callers that arrive
     /// during a checkpoint share the next one.
-    pub async fn freshen(&self) -> Result<(), Failure> {
-        let came = clock::now();
+    pub async fn refresh(&self) -> Result<(), Failure> {
+        let called_at = clock::now();
         let mut last = self.checkpointed.lock().await;
         if let Some((last, took)) = *last {
-            if last >= came {
+            if last >= called_at {
                 return Ok(());
             }
             let pause = (took * CHECKPOINT_SHARE).clamp(CHECKPOINT_PAUSE_MIN, CHECKPOINT_PAUSE_MAX);
@@ -70,25 +70,30 @@ impl Tree {
     }
 
     /// Returns the hashes of `spans` in a keyspace's tree.
-    pub async fn sums(&self, keyspace: KeyspaceId, spans: Vec<Span>) -> Result<Vec<u128>, Failure> {
-        self.read(move |store| store.sums(keyspace, &spans)).await
+    pub async fn hashes(
+        &self,
+        keyspace: KeyspaceId,
+        spans: Vec<Span>,
+    ) -> Result<Vec<u128>, Failure> {
+        self.read(move |store| store.merkle_hashes(keyspace, &spans)).await
     }
 
     /// Returns the record digests in a key range of a leaf, up to approximately `limit`.
     pub async fn digests(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
-        (after, through): Stretch,
+        leaf_index: u32,
+        (after, through): KeyRange,
         limit: usize,
-    ) -> Result<Digests, Failure> {
+    ) -> Result<DigestPage, Failure> {
         self.read(move |store| {
-            let (mut all, mut after) = (Digests::default(), after);
+            let (mut all, mut after) = (DigestPage::default(), after);
             loop {
-                let page = store.digests(keyspace, place, (after.as_ref(), through.as_ref()))?;
+                let page =
+                    store.digests(keyspace, leaf_index, (after.as_ref(), through.as_ref()))?;
                 all.records.extend(page.records);
-                all.more = page.more;
-                if !all.more || all.records.len() >= limit {
+                all.has_more = page.has_more;
+                if !all.has_more || all.records.len() >= limit {
                     return Ok(all);
                 }
                 let last = all.records.last().map(|(key, _)| key.clone());
@@ -100,26 +105,34 @@ impl Tree {
 
     /// Returns whether a leaf's stored hash differs from the hash of its current records. Either
     /// the stored hash is wrong, or there was a write after the last checkpoint.
-    pub async fn seems_wrong(&self, keyspace: KeyspaceId, place: u32) -> Result<bool, Failure> {
-        let span = Span { first: place, leaves: 1 };
-        let stored = self.sums(keyspace, vec![span]).await?;
+    pub async fn has_hash_mismatch(
+        &self,
+        keyspace: KeyspaceId,
+        leaf_index: u32,
+    ) -> Result<bool, Failure> {
+        let span = Span { first: leaf_index, leaves: 1 };
+        let stored = self.hashes(keyspace, vec![span]).await?;
         let mut leaf = Leaf::default();
         let mut after = None;
         loop {
-            let listed = self.digests(keyspace, place, (after, None), DIGESTS_MAX).await?;
+            let listed = self.digests(keyspace, leaf_index, (after, None), DIGESTS_MAX).await?;
             listed.records.iter().for_each(|(_, digest)| leaf.add(*digest));
-            let last = listed.records.last().filter(|_| listed.more);
+            let last = listed.records.last().filter(|_| listed.has_more);
             after = last.and_then(|(key, _)| key_from_peer(keyspace.0, key.clone()).ok());
             if after.is_none() {
                 break;
             }
         }
-        Ok(stored != merkle::sums(&[span], [(place, leaf)]))
+        Ok(stored != merkle::span_hashes(&[span], [(leaf_index, leaf)]))
     }
 
     /// Rebuilds leaves from their records, and returns how many were wrong.
-    pub async fn rebuild(&self, keyspace: KeyspaceId, places: Vec<u32>) -> Result<u64, Failure> {
-        self.read(move |store| store.set_leaves_right(keyspace, &places)).await
+    pub async fn rebuild(
+        &self,
+        keyspace: KeyspaceId,
+        leaf_indexes: Vec<u32>,
+    ) -> Result<u64, Failure> {
+        self.read(move |store| store.rebuild_leaves(keyspace, &leaf_indexes)).await
     }
 
     /// Runs a read of the store on a blocking thread, with limited concurrency.
@@ -127,7 +140,7 @@ impl Tree {
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Failure> {
-        let _place = self.reads.acquire().await;
+        let _permit = self.reads.acquire().await;
         let store = self.store.clone();
         let done = blocking::spawn(move || work(&store)).await;
         done.map_err(|_| errors::internal("a Merkle tree read was aborted"))?
@@ -137,46 +150,55 @@ impl Tree {
     // === Requests from peers ===
 
     /// Handles a peer's request for Merkle hashes.
-    pub async fn sums_asked(&self, ask: TreeCall) -> Result<TreeAnswer, Failure> {
-        let spans = ask.spans.iter().map(|span| Span::checked(span.first, span.leaves));
+    pub async fn handle_hashes_request(&self, request: TreeCall) -> Result<TreeAnswer, Failure> {
+        let spans = request.spans.iter().map(|span| Span::checked(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
         let fit = |spans: &Vec<Span>| {
             spans.len() <= SPANS_MAX && spans.is_sorted_by(|span, next| span.end() <= next.first)
         };
         let spans = spans.filter(fit).ok_or_else(|| {
-            errors::argument("invalid Merkle tree spans", "there are too many, they are out of order, or they extend beyond the ring")
+            errors::invalid_argument(
+                "invalid Merkle tree spans",
+                "there are too many, they are out of order, or they extend beyond the ring",
+            )
         })?;
-        if ask.fresh {
-            self.freshen().await?;
+        if request.fresh {
+            self.refresh().await?;
         }
-        let sums = self.sums(KeyspaceId(ask.keyspace), spans).await?;
+        let sums = self.hashes(KeyspaceId(request.keyspace), spans).await?;
         let sums = sums.into_iter().map(|sum| Bytes::copy_from_slice(&sum.to_be_bytes()));
-        Ok(TreeAnswer { sums: sums.collect(), ballots: self.store.ballots_through() })
+        Ok(TreeAnswer { sums: sums.collect(), ballots: self.store.max_promised_time() })
     }
 
     /// Handles a peer's request for the record digests in a divergent leaf.
-    pub async fn digests_asked(&self, ask: DigestsCall) -> Result<DigestsAnswer, Failure> {
-        let keyspace = KeyspaceId(ask.keyspace);
-        if Span::checked(ask.place, 1).is_none() {
-            return Err(errors::argument("Merkle tree leaf out of range", ask.place.to_string()));
+    pub async fn handle_digests_request(
+        &self,
+        request: DigestsCall,
+    ) -> Result<DigestsAnswer, Failure> {
+        let keyspace = KeyspaceId(request.keyspace);
+        if Span::checked(request.place, 1).is_none() {
+            return Err(errors::invalid_argument(
+                "Merkle tree leaf out of range",
+                request.place.to_string(),
+            ));
         }
         let end = |key: Bytes| match key.is_empty() {
             true => Ok(None),
-            false => key_from_peer(ask.keyspace, key).map(Some),
+            false => key_from_peer(request.keyspace, key).map(Some),
         };
-        let stretch = (end(ask.after_key)?, end(ask.through_key)?);
-        let limit = if ask.runs { DIGESTS_MAX } else { 1 };
-        let page = self.digests(keyspace, ask.place, stretch, limit).await?;
-        let told = |key, digest: u128| {
+        let stretch = (end(request.after_key)?, end(request.through_key)?);
+        let limit = if request.runs { DIGESTS_MAX } else { 1 };
+        let page = self.digests(keyspace, request.place, stretch, limit).await?;
+        let to_wire = |key, digest: u128| {
             let digest = Bytes::copy_from_slice(&digest.to_be_bytes());
             KeyDigest { key, digest }
         };
-        if ask.runs && page.records.len() > LISTED_MAX {
-            let runs = anti_entropy::runs(&page.records).into_iter();
-            let runs = runs.map(|run| told(run.last, run.sum)).collect();
-            return Ok(DigestsAnswer { records: Vec::new(), more: page.more, runs });
+        if request.runs && page.records.len() > LISTED_MAX {
+            let runs = anti_entropy::split_into_runs(&page.records).into_iter();
+            let runs = runs.map(|run| to_wire(run.last, run.sum)).collect();
+            return Ok(DigestsAnswer { records: Vec::new(), more: page.has_more, runs });
         }
-        let records = page.records.into_iter().map(|(key, digest)| told(key, digest.0));
-        Ok(DigestsAnswer { records: records.collect(), more: page.more, runs: Vec::new() })
+        let records = page.records.into_iter().map(|(key, digest)| to_wire(key, digest.0));
+        Ok(DigestsAnswer { records: records.collect(), more: page.has_more, runs: Vec::new() })
     }
 }

@@ -1,13 +1,13 @@
 //! Reports the replicas of each partition and their lag, based on the hints that every member
 //! holds. Also determines which writes exist only on dead nodes.
 
-use super::scheduler::Repair;
+use super::scheduler::RepairScheduler;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::presence::state_of;
 use kvd_cluster::node::wire::layout_ref;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_core::health::arc::{ARC_BITS, Arcs, Asked, Joined, ReplicaLag};
-use kvd_core::health::lag::{self, Check, Gap, Kept, Told};
+use kvd_core::health::arc::{ARC_BITS, HintsByArc, MemberReport, PartitionLags, ReplicaLag};
+use kvd_core::health::lag::{self, DataGap, HintStats, LagReport, SyncStatus};
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::Member;
 use kvd_net::errors::{self, Failure};
@@ -27,7 +27,7 @@ use std::time::Duration;
 const COUNT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Counts the hints that were stored before this start, by arc. Runs in the background.
-pub async fn count(node: Arc<Node>) {
+pub async fn count_existing_hints(node: Arc<Node>) {
     // The loop ends when the store stops or closes.
     while let Ok(counted) = node.store.count_hints().await {
         match counted {
@@ -38,19 +38,19 @@ pub async fn count(node: Arc<Node>) {
 }
 
 /// Reports the partitions of a keyspace, combining the data from all members.
-pub async fn everywhere(
-    (node, repair): (&Arc<Node>, &Repair),
+pub async fn handle_request(
+    (node, repair): (&Arc<Node>, &RepairScheduler),
     request: GetPartitionsRequest,
 ) -> Result<PartitionsReply, Failure> {
     let cluster = node.cluster()?;
     let layout = &cluster.layout;
     let keyspace = cluster.keyspace(&request.keyspace)?;
-    let wanted = match request.node.as_str() {
+    let node_filter = match request.node.as_str() {
         "" => None,
         name => Some(layout.member_named(name).ok_or_else(|| errors::node_unknown(name))?.uid),
     };
-    let asked = ask((node, repair), &cluster).await?;
-    let joined = Joined::of(&asked);
+    let reports = collect_reports((node, repair), &cluster).await?;
+    let joined = PartitionLags::new(&reports);
     let states: BTreeMap<Uid, NodeState> =
         layout.members().iter().map(|it| (it.uid, state_of(node, &cluster, it.uid))).collect();
     let (bits, n) = (layout.partition_bits(), keyspace.n);
@@ -72,8 +72,9 @@ pub async fn everywhere(
             replicas,
         }
     };
-    let holds =
-        |p: &u32| wanted.is_none_or(|uid| layout.replicas(n, *p).any(|member| member.uid == uid));
+    let holds = |p: &u32| {
+        node_filter.is_none_or(|uid| layout.replicas(n, *p).any(|member| member.uid == uid))
+    };
     Ok(PartitionsReply {
         viewpoint: node.name(),
         observed_at_ms: clock::now_ms(),
@@ -82,15 +83,19 @@ pub async fn everywhere(
         n: n.into(),
         partition_bits: bits,
         arc_bits: ARC_BITS,
-        unheard: asked.iter().filter(|it| it.told.is_none()).map(|it| it.name.clone()).collect(),
+        unheard: reports
+            .iter()
+            .filter(|it| it.report.is_none())
+            .map(|it| it.name.clone())
+            .collect(),
         partitions: (0..layout.partitions()).filter(holds).map(view).collect(),
     })
 }
 
 /// Returns this node's contribution to a partition report.
-pub fn here(node: &Node, repair: &Repair) -> NodePartitions {
+pub fn local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
     let (totals, arcs) = node.store.hint_arcs();
-    let kept = |(target, arcs): (Uid, BTreeMap<u16, Kept>)| ArcsKept {
+    let kept = |(target, arcs): (Uid, BTreeMap<u16, HintStats>)| ArcsKept {
         target_uid: target.to_bytes().to_vec().into(),
         arc: arcs.keys().copied().map(u32::from).collect(),
         keys: arcs.values().map(|kept| kept.keys).collect(),
@@ -98,18 +103,18 @@ pub fn here(node: &Node, repair: &Repair) -> NodePartitions {
         since_ms: arcs.values().map(|kept| kept.since_ms).collect(),
     };
     NodePartitions {
-        hints: wire_totals(node, totals),
+        hints: hint_totals_to_wire(node, totals),
         arcs: arcs.into_iter().map(kept).collect(),
         checks: repair.checks(),
-        last_words: last_words(node),
+        last_words: last_known_stats(node),
     }
 }
 
 /// Returns the last statistics that this node received from each unreachable member.
-fn last_words(node: &Node) -> Vec<LastWord> {
+fn last_known_stats(node: &Node) -> Vec<LastWord> {
     let Ok(cluster) = node.cluster() else { return Vec::new() };
     let away = cluster.peers.values().filter(|peer| !peer.is_usable());
-    let last_word = |peer: &Arc<Peer>| {
+    let to_last_report = |peer: &Arc<Peer>| {
         let (beat, at_ms) = peer.health().beat?;
         let stats = beat.stats?;
         Some(LastWord {
@@ -119,82 +124,84 @@ fn last_words(node: &Node) -> Vec<LastWord> {
             checks: stats.checks,
         })
     };
-    away.filter_map(last_word).collect()
+    away.filter_map(to_last_report).collect()
 }
 
 /// Returns the known gaps between the surviving nodes and the `dead` nodes, keyed by (survivor,
 /// dead node).
 pub async fn gaps(
-    (node, repair): (&Arc<Node>, &Repair),
+    (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,
     dead: &[Uid],
-) -> BTreeMap<(Uid, Uid), Gap> {
-    let understand = |answer| match answer {
-        answer::Body::Partitions(told) => Some(told),
+) -> BTreeMap<(Uid, Uid), DataGap> {
+    let extract = |answer| match answer {
+        answer::Body::Partitions(report) => Some(report),
         _ => None,
     };
     let body = call::Body::Partitions(PartitionsCall {});
-    let answers = survey::ask_parties(node, cluster, body, || here(node, repair), understand).await;
+    let answers =
+        survey::call_all_members(node, cluster, body, || local_report(node, repair), extract).await;
     let (members, now_ms) = (cluster.history.members(), clock::now_ms());
-    let mut last_words: BTreeMap<Uid, (u64, Told)> = BTreeMap::new();
-    for word in answers.iter().filter_map(|it| it.1.as_ref().ok()).flat_map(|it| &it.last_words) {
-        let Some(uid) = Uid::from_slice(&word.uid) else { continue };
-        let at_ms = now_ms.saturating_sub(word.ago_ms);
-        if last_words.get(&uid).is_none_or(|(known_ms, _)| *known_ms < at_ms) {
-            last_words.insert(uid, (at_ms, told(&word.hints, &word.checks, at_ms)));
+    let mut last_reports: BTreeMap<Uid, (u64, LagReport)> = BTreeMap::new();
+    for entry in answers.iter().filter_map(|it| it.1.as_ref().ok()).flat_map(|it| &it.last_words) {
+        let Some(uid) = Uid::from_slice(&entry.uid) else { continue };
+        let at_ms = now_ms.saturating_sub(entry.ago_ms);
+        if last_reports.get(&uid).is_none_or(|(known_ms, _)| *known_ms < at_ms) {
+            last_reports.insert(uid, (at_ms, to_lag_report(&entry.hints, &entry.checks, at_ms)));
         }
     }
-    let told = members.iter().map(|member| {
+    let report = members.iter().map(|member| {
         let answer = answers.iter().find(|(name, _)| *name == member.name);
         let answer = answer.and_then(|(_, answer)| answer.as_ref().ok());
-        let told = match dead.contains(&member.uid) {
-            true => last_words.get(&member.uid).map(|(_, told)| told.clone()),
-            false => answer.map(|it| told(&it.hints, &it.checks, now_ms)),
+        let report = match dead.contains(&member.uid) {
+            true => last_reports.get(&member.uid).map(|(_, report)| report.clone()),
+            false => answer.map(|it| to_lag_report(&it.hints, &it.checks, now_ms)),
         };
-        (member.uid, member.name.clone(), told)
+        (member.uid, member.name.clone(), report)
     });
-    let told: Vec<(Uid, String, Option<Told>)> = told.collect();
+    let report: Vec<(Uid, String, Option<LagReport>)> = report.collect();
     let left = members.iter().map(|member| member.uid).filter(|uid| !dead.contains(uid));
     let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
     let found = pairs.filter_map(|(of, dead)| {
-        let heard_at_ms = last_words.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
-        Some(((of, dead), lag::gap(of, (dead, heard_at_ms), &told)?))
+        let reported_at_ms = last_reports.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
+        Some(((of, dead), lag::find_gap(of, (dead, reported_at_ms), &report)?))
     });
     found.collect()
 }
 
-async fn ask(
-    (node, repair): (&Arc<Node>, &Repair),
+async fn collect_reports(
+    (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,
-) -> Result<Vec<Asked>, Failure> {
-    let understand = |answer| match answer {
-        answer::Body::Partitions(told) => Some(told),
+) -> Result<Vec<MemberReport>, Failure> {
+    let extract = |answer| match answer {
+        answer::Body::Partitions(report) => Some(report),
         _ => None,
     };
     let body = call::Body::Partitions(PartitionsCall {});
-    let answers = survey::ask(node, "", body, || here(node, repair), understand).await?;
-    let asked = answers.into_iter().filter_map(|(name, outcome)| {
+    let answers =
+        survey::call_members(node, "", body, || local_report(node, repair), extract).await?;
+    let reports = answers.into_iter().filter_map(|(name, outcome)| {
         let uid = cluster.layout.member_named(&name)?.uid;
-        Some(Asked { node: uid, name, told: outcome.ok().map(understood) })
+        Some(MemberReport { node: uid, name, report: outcome.ok().map(parse_report) })
     });
-    Ok(asked.collect())
+    Ok(reports.collect())
 }
 
-fn understood(answer: NodePartitions) -> (Told, Arcs) {
+fn parse_report(answer: NodePartitions) -> (LagReport, HintsByArc) {
     let arcs = answer.arcs.iter().filter_map(|kept| {
         let arcs = kept.arc.iter().zip(&kept.keys).zip(&kept.bytes).zip(&kept.since_ms);
         let arcs = arcs.filter_map(|(((arc, keys), bytes), since_ms)| {
             let arc = u16::try_from(*arc).ok()?;
             let (keys, bytes, since_ms) = (*keys, *bytes, *since_ms);
-            Some((arc, Kept { keys, bytes, since_ms, ..Kept::default() }))
+            Some((arc, HintStats { keys, bytes, since_ms, ..HintStats::default() }))
         });
         Some((Uid::from_slice(&kept.target_uid)?, arcs.collect()))
     });
-    (told(&answer.hints, &answer.checks, clock::now_ms()), arcs.collect())
+    (to_lag_report(&answer.hints, &answer.checks, clock::now_ms()), arcs.collect())
 }
 
 fn replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaView {
-    let ReplicaLag { since_ms, keys, bytes, known, checked_at_ms, differing } = lag;
+    let ReplicaLag { since_ms, keys, bytes, is_complete: known, checked_at_ms, differing } = lag;
     ReplicaView {
         node: member.name.clone(),
         state: state.into(),
@@ -208,7 +215,7 @@ fn replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaVi
 }
 
 /// Converts hint totals to their protobuf form.
-pub fn wire_totals(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTotal> {
+pub fn hint_totals_to_wire(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTotal> {
     let overflowed_ago_ms = |target: Uid, totals: HintTotals| match totals.overflowed {
         true => node.store.overflowed_at(target).elapsed().as_millis() as u64,
         false => 0,
@@ -226,9 +233,9 @@ pub fn wire_totals(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTo
 
 /// Builds a lag report from the hint totals and anti-entropy results that a node reported at
 /// `at_ms`.
-pub fn told(hints: &[HintTotal], checks: &[PairCheck], at_ms: u64) -> Told {
+pub fn to_lag_report(hints: &[HintTotal], checks: &[PairCheck], at_ms: u64) -> LagReport {
     let kept = hints.iter().filter_map(|total| {
-        let kept = Kept {
+        let kept = HintStats {
             keys: total.keys,
             bytes: total.bytes,
             since_ms: total.since_ms,
@@ -244,7 +251,7 @@ pub fn told(hints: &[HintTotal], checks: &[PairCheck], at_ms: u64) -> Told {
             0 => 0,
             ago_ms => at_ms.saturating_sub(ago_ms),
         };
-        Some((uid, Check { matched_at_ms, differing: check.differing, tried_at_ms }))
+        Some((uid, SyncStatus { matched_at_ms, differing: check.differing, tried_at_ms }))
     });
-    Told { kept: kept.collect(), checks: checks.collect() }
+    LagReport { hints: kept.collect(), sync_status: checks.collect() }
 }

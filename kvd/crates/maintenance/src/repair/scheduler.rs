@@ -6,13 +6,13 @@
 //! request. Both nodes of a pair run their own rounds. If both repair a key at the same time it is
 //! merged twice, which is harmless.
 
-use super::anti_entropy::Round;
-use super::merkle_tree::Tree;
+use super::anti_entropy::AntiEntropyRound;
+use super::merkle_tree::MerkleTree;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
-use kvd_core::repair::anti_entropy::shared;
+use kvd_core::repair::anti_entropy::shared_spans;
 use kvd_net::errors::Failure;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
@@ -25,78 +25,79 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// Interval between checks for whether a round is due.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before the next round after one that was aborted or left differences.
-const AGAIN_AFTER: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The anti-entropy scheduler of a node.
-pub struct Repair {
+pub struct RepairScheduler {
     node: Arc<Node>,
-    tree: Arc<Tree>,
+    tree: Arc<MerkleTree>,
     /// The target interval between automatic rounds, or `None` if they are disabled.
-    every: Option<Duration>,
-    pairs: Mutex<BTreeMap<Uid, Pair>>,
-    wanted: Notify,
+    interval: Option<Duration>,
+    pairs: Mutex<BTreeMap<Uid, PeerRepairState>>,
+    wakeup: Notify,
     /// The peers that this node shares partitions with, cached for one layout.
     sharing: Mutex<Option<(LayoutId, Vec<Uid>)>>,
 }
 
 /// The anti-entropy state for one peer.
 #[derive(Clone, Debug, Default)]
-struct Pair {
+struct PeerRepairState {
     view: PairView,
     /// Whether an operator has requested a round.
-    wanted: bool,
+    is_requested: bool,
     /// The peer's connection time as of the last round, used to detect that it has reconnected.
-    followed_up_ms: u64,
+    peer_up_since_ms: u64,
     /// When the next automatic round is due. `None` means immediately.
     due: Option<Instant>,
     /// The start time of the last round.
-    began: Option<Instant>,
+    started_at: Option<Instant>,
     /// The start time and layout of the last round that left no differences.
-    matched: Option<(Instant, LayoutId)>,
+    last_clean_round: Option<(Instant, LayoutId)>,
     /// The number of keys that still differed after the last round.
-    left: u64,
+    unrepaired: u64,
     /// The end time of the last round.
-    tried: Option<Instant>,
+    ended_at: Option<Instant>,
 }
 
-impl Pair {
+impl PeerRepairState {
     /// Returns whether the last clean round started after `at` and used `layout`, so that it
     /// covered every keyspace.
     fn has_matched(&self, at: Instant, layout: LayoutId) -> bool {
-        self.matched.is_some_and(|(matched, under)| matched > at && under == layout)
+        self.last_clean_round.is_some_and(|(matched, under)| matched > at && under == layout)
     }
 
     /// Returns whether to start a round with a peer that has been up since `up_since_ms`. A node
     /// that lost data runs rounds even if automatic repair is disabled.
     fn is_due(
         &self,
-        every: Option<Duration>,
+        interval: Option<Duration>,
         (withdrawn, layout): (Option<Instant>, LayoutId),
         up_since_ms: u64,
         now: Instant,
     ) -> bool {
-        let by_itself = self.followed_up_ms != up_since_ms || self.due.is_none_or(|due| due <= now);
-        let for_the_vote = withdrawn.is_some_and(|withdrawn| {
-            let untried = self.began.is_none_or(|began| began < withdrawn)
-                || self.matched.is_some_and(|(_, under)| under != layout);
-            !self.has_matched(withdrawn, layout) && (untried || by_itself)
+        let is_scheduled =
+            self.peer_up_since_ms != up_since_ms || self.due.is_none_or(|due| due <= now);
+        let needs_catch_up = withdrawn.is_some_and(|withdrawn| {
+            let untried = self.started_at.is_none_or(|began| began < withdrawn)
+                || self.last_clean_round.is_some_and(|(_, under)| under != layout);
+            !self.has_matched(withdrawn, layout) && (untried || is_scheduled)
         });
-        self.wanted || (every.is_some() && by_itself) || for_the_vote
+        self.is_requested || (interval.is_some() && is_scheduled) || needs_catch_up
     }
 }
 
-impl Repair {
+impl RepairScheduler {
     /// Creates the anti-entropy scheduler for a node.
-    pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, every: Option<Duration>) -> Arc<Self> {
+    pub fn new(node: &Arc<Node>, tree: &Arc<MerkleTree>, interval: Option<Duration>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
-            every,
+            interval,
             pairs: Mutex::default(),
-            wanted: Notify::new(),
+            wakeup: Notify::new(),
             sharing: Mutex::default(),
         })
     }
@@ -106,14 +107,15 @@ impl Repair {
         let node = &self.node;
         loop {
             tokio::select! {
-                () = self.wanted.notified() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = self.wakeup.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
-            let withdrawn = (!node.vote.is_given()).then(|| node.vote.withdrawn());
+            let withdrawn =
+                (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
             if let Some(at) = withdrawn {
                 let matched = self.matched_since(at, cluster.layout.id());
-                regain_vote(node, &cluster, at, &matched).await;
+                restore_read_eligibility(node, &cluster, at, &matched).await;
             }
             for peer in cluster.peers.values() {
                 // Reload the cluster state, because the layout may have changed during the previous
@@ -121,29 +123,29 @@ impl Repair {
                 let Ok(cluster) = node.cluster() else { break };
                 let layout = cluster.layout.id();
                 let connected_ms = peer.health().connected_ms;
-                if !peer.is_usable() || node.intake.is_stopping() {
+                if !peer.is_usable() || node.admission.is_stopping() {
                     continue;
                 }
                 let is_due = {
                     let mut pairs = lock(&self.pairs);
                     let pair = pairs.entry(peer.uid).or_default();
-                    pair.is_due(self.every, (withdrawn, layout), connected_ms, clock::now())
+                    pair.is_due(self.interval, (withdrawn, layout), connected_ms, clock::now())
                 };
                 if is_due {
-                    self.one_round(&cluster, peer, connected_ms).await;
+                    self.run_round(&cluster, peer, connected_ms).await;
                 }
             }
         }
     }
 
     /// Runs one round with a peer and records its result.
-    async fn one_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
+    async fn run_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
         let node = &self.node;
         let began = clock::now();
         let began_ms = clock::now_ms();
         self.with_pair(peer.uid, |pair| {
-            (pair.wanted, pair.followed_up_ms) = (false, up_since_ms);
-            pair.began = Some(began);
+            (pair.is_requested, pair.peer_up_since_ms) = (false, up_since_ms);
+            pair.started_at = Some(began);
             pair.view.running = true;
             (pair.view.started_at_ms, pair.view.repaired_last) = (began_ms, 0);
         });
@@ -153,25 +155,29 @@ impl Repair {
                 pair.view.repaired_last += keys;
             });
         };
-        let mut round = Round::new((node, &self.tree), cluster, peer, Some(&on_repaired));
+        let mut round =
+            AntiEntropyRound::new((node, &self.tree), cluster, peer, Some(&on_repaired));
         let outcome = round.compare().await;
         let error = match outcome {
             Err(why) => why,
-            Ok(()) if round.left > 0 => format!("{} keys still differ: {}", round.left, round.why),
+            Ok(()) if round.unrepaired > 0 => {
+                format!("{} keys still differ: {}", round.unrepaired, round.why)
+            }
             Ok(()) => String::new(),
         };
-        let (rebuilt, left, name) = (round.rebuilt, round.left, cluster.name_of(peer.uid));
-        let again = match self.every {
-            Some(every) if !error.is_empty() => every.min(AGAIN_AFTER),
+        let (rebuilt, left, name) = (round.rebuilt, round.unrepaired, cluster.name_of(peer.uid));
+        let delay = match self.interval {
+            Some(interval) if !error.is_empty() => interval.min(RETRY_DELAY),
             // Add jitter so that the rounds are spread out, while staying within the target
             // interval.
-            Some(every) => {
-                every * 3 / 4 + every.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
+            Some(interval) => {
+                interval * 3 / 4
+                    + interval.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
             }
-            None => AGAIN_AFTER,
+            None => RETRY_DELAY,
         };
         let repaired = self.with_pair(peer.uid, |pair| {
-            pair.due = Some(began + again);
+            pair.due = Some(began + delay);
             pair.view.running = false;
             pair.view.ended_at_ms = clock::now_ms();
             pair.view.rounds += 1;
@@ -180,9 +186,9 @@ impl Repair {
                 // Use the start time, because writes that arrived later were not necessarily
                 // compared.
                 pair.view.matched_at_ms = began_ms;
-                pair.matched = Some((began, cluster.layout.id()));
+                pair.last_clean_round = Some((began, cluster.layout.id()));
             }
-            (pair.left, pair.tried) = (left, Some(clock::now()));
+            (pair.unrepaired, pair.ended_at) = (left, Some(clock::now()));
             pair.view.error.clone_from(&error);
             pair.view.repaired_last
         });
@@ -191,11 +197,7 @@ impl Repair {
                 .add(Level::Ok, format!("anti-entropy with {name} repaired {repaired} keys"));
         }
         if rebuilt > 0 {
-            tracing::warn!(
-                peer = name,
-                leaves = rebuilt,
-                "rebuilt incorrect Merkle tree leaves"
-            );
+            tracing::warn!(peer = name, leaves = rebuilt, "rebuilt incorrect Merkle tree leaves");
         }
         if !error.is_empty() {
             tracing::warn!(peer = name, why = error, "anti-entropy round did not complete");
@@ -206,15 +208,21 @@ impl Repair {
 
     /// Starts anti-entropy or reports its status, on every node or on the node named in the
     /// request.
-    pub async fn everywhere(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
-        let ask = RepairCall { start: request.start };
-        let understand = |answer| match answer {
+    pub async fn handle_request(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
+        let params = RepairCall { start: request.start };
+        let extract = |answer| match answer {
             answer::Body::Repair(view) => Some(view),
             _ => None,
         };
-        let body = call::Body::Repair(ask);
-        let answers =
-            survey::ask(&self.node, &request.node, body, || self.here(ask), understand).await?;
+        let body = call::Body::Repair(params);
+        let answers = survey::call_members(
+            &self.node,
+            &request.node,
+            body,
+            || self.handle_local(params),
+            extract,
+        )
+        .await?;
         let view = |(node, outcome): (String, Result<RepairView, String>)| {
             outcome.unwrap_or_else(|error| RepairView { node, error, ..Default::default() })
         };
@@ -222,26 +230,26 @@ impl Repair {
     }
 
     /// Starts anti-entropy or reports its status on this node.
-    pub fn here(&self, ask: RepairCall) -> RepairView {
+    pub fn handle_local(&self, params: RepairCall) -> RepairView {
         let node = &self.node;
         let Ok(cluster) = node.cluster() else { return RepairView::default() };
-        let sharing = self.sharing(&cluster);
+        let sharing = self.sharing_peers(&cluster);
         let peers = sharing.iter().filter_map(|uid| cluster.peers.get(uid));
         let pair = |peer: &Arc<Peer>| {
             let mut view = self.with_pair(peer.uid, |pair| {
-                pair.wanted |= ask.start;
+                pair.is_requested |= params.start;
                 pair.view.clone()
             });
             view.peer = cluster.name_of(peer.uid);
             if !peer.is_usable() {
-                view.error = format!("not up: {}", peer.why_not());
+                view.error = format!("not up: {}", peer.unavailable_reason());
             }
             view
         };
         let mut pairs: Vec<PairView> = peers.map(pair).collect();
         pairs.sort_by(|a, b| a.peer.cmp(&b.peer));
-        if ask.start {
-            self.wanted.notify_one();
+        if params.start {
+            self.wakeup.notify_one();
         }
         RepairView { node: node.name(), pairs, error: String::new() }
     }
@@ -262,18 +270,18 @@ impl Repair {
             let ago_ms = |at: Instant| at.elapsed().as_millis() as u64;
             PairCheck {
                 peer_uid: uid.to_bytes().to_vec().into(),
-                ever: pair.matched.is_some(),
-                ago_ms: pair.matched.map_or(0, |(at, _)| ago_ms(at)),
-                differing: pair.left,
-                tried_ago_ms: pair.tried.map_or(0, |at| ago_ms(at).max(1)),
+                ever: pair.last_clean_round.is_some(),
+                ago_ms: pair.last_clean_round.map_or(0, |(at, _)| ago_ms(at)),
+                differing: pair.unrepaired,
+                tried_ago_ms: pair.ended_at.map_or(0, |at| ago_ms(at).max(1)),
             }
         };
-        self.sharing(&cluster).into_iter().map(check).collect()
+        self.sharing_peers(&cluster).into_iter().map(check).collect()
     }
 
     /// Returns the peers that share partitions with this node. The result is cached per layout,
     /// because every heartbeat needs it.
-    fn sharing(&self, cluster: &Cluster) -> Vec<Uid> {
+    fn sharing_peers(&self, cluster: &Cluster) -> Vec<Uid> {
         let mut known = lock(&self.sharing);
         let layout = &cluster.layout;
         if let Some((id, sharing)) = &*known
@@ -282,49 +290,57 @@ impl Repair {
             return sharing.clone();
         }
         let shares = |peer: &Uid| {
-            layout.tables().keys().any(|n| !shared(layout, *n, self.node.uid, *peer).is_empty())
+            layout
+                .tables()
+                .keys()
+                .any(|n| !shared_spans(layout, *n, self.node.uid, *peer).is_empty())
         };
         let sharing: Vec<Uid> = cluster.peers.keys().copied().filter(shares).collect();
         *known = Some((layout.id(), sharing.clone()));
         sharing
     }
 
-    fn with_pair<T>(&self, peer: Uid, work: impl FnOnce(&mut Pair) -> T) -> T {
+    fn with_pair<T>(&self, peer: Uid, work: impl FnOnce(&mut PeerRepairState) -> T) -> T {
         work(lock(&self.pairs).entry(peer).or_default())
     }
 }
 
 /// Makes this node count toward read quorums again if it is in sync. `matched` holds the peers that
 /// it has completed anti-entropy with since it was excluded at `withdrawn`.
-async fn regain_vote(
+async fn restore_read_eligibility(
     node: &Arc<Node>,
     cluster: &Cluster,
     withdrawn: Instant,
     matched: &BTreeSet<Uid>,
 ) {
-    if node.vote.is_given() || !read_eligibility::is_level(&cluster.history, node.uid, matched) {
+    if node.read_eligibility.is_eligible()
+        || !read_eligibility::is_caught_up(&cluster.history, node.uid, matched)
+    {
         return;
     }
     let this = Arc::clone(node);
-    let remembered = blocking::spawn(move || {
+    let persisted = blocking::spawn(move || {
         let mut directory = this.identity.directory();
         // Stay excluded if the node has lost data again in the meantime.
-        if this.vote.withdrawn() != withdrawn {
+        if this.read_eligibility.revoked_at() != withdrawn {
             return Ok(false);
         }
-        directory.is_level()?;
-        this.vote.give_back();
+        directory.clear_data_loss()?;
+        this.read_eligibility.restore();
         Ok::<_, DirectoryError>(true)
     });
-    match remembered.await {
+    match persisted.await {
         Ok(Ok(true)) => {
             let with = cluster.names_of(matched).join(", ");
-            let text =
-                format!("recovered lost data from {with}; this node counts toward read quorums again");
+            let text = format!(
+                "recovered lost data from {with}; this node counts toward read quorums again"
+            );
             node.events.add(Level::Ok, text);
         }
         Ok(Ok(false)) | Err(_) => {} // the next round checks again, or the node is stopping
-        Ok(Err(error)) => tracing::error!(%error, "failed to clear the data-loss flag after catching up"),
+        Ok(Err(error)) => {
+            tracing::error!(%error, "failed to clear the data-loss flag after catching up")
+        }
     }
 }
 
@@ -337,30 +353,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_is_due_in_time_when_the_peer_came_up_and_when_it_is_asked_for() {
+    fn round_is_due_periodically_after_reconnect_and_on_request() {
         let now = clock::now();
-        let (every, layout) = (Some(Duration::from_secs(600)), LayoutId(1));
-        let never = Pair::default();
-        assert!(never.is_due(every, (None, layout), 7, now), "no round has run yet");
+        let (interval, layout) = (Some(Duration::from_secs(600)), LayoutId(1));
+        let never = PeerRepairState::default();
+        assert!(never.is_due(interval, (None, layout), 7, now), "no round has run yet");
         assert!(!never.is_due(None, (None, layout), 7, now), "automatic repair is disabled");
         let later = now + Duration::from_secs(60);
-        let done = Pair { followed_up_ms: 7, due: Some(later), ..Pair::default() };
-        assert!(!done.is_due(every, (None, layout), 7, now));
-        assert!(done.is_due(every, (None, layout), 7, later));
-        assert!(done.is_due(every, (None, layout), 8, now), "the peer has reconnected");
-        let off = |pair: &Pair, withdrawn| pair.is_due(None, (Some(withdrawn), layout), 7, now);
+        let done =
+            PeerRepairState { peer_up_since_ms: 7, due: Some(later), ..PeerRepairState::default() };
+        assert!(!done.is_due(interval, (None, layout), 7, now));
+        assert!(done.is_due(interval, (None, layout), 7, later));
+        assert!(done.is_due(interval, (None, layout), 8, now), "the peer has reconnected");
+        let off = |pair: &PeerRepairState, withdrawn| {
+            pair.is_due(None, (Some(withdrawn), layout), 7, now)
+        };
         assert!(off(&done, now), "this node lost data");
-        let tried =
-            Pair { began: Some(now), due: Some(later + Duration::from_secs(1)), ..done.clone() };
+        let tried = PeerRepairState {
+            started_at: Some(now),
+            due: Some(later + Duration::from_secs(1)),
+            ..done.clone()
+        };
         assert!(!off(&tried, now), "a round was just attempted");
-        let matched = Pair { began: Some(now), matched: Some((later, layout)), ..done.clone() };
-        assert!(!off(&matched, now) && off(&matched, later), "only a clean round after the data loss counts");
-        let other = Pair { matched: Some((later, LayoutId(2))), ..matched.clone() };
-        assert!(off(&other, now), "the clean round used an older layout");
-        let wanted = Pair { wanted: true, ..done };
+        let matched = PeerRepairState {
+            started_at: Some(now),
+            last_clean_round: Some((later, layout)),
+            ..done.clone()
+        };
         assert!(
-            wanted.is_due(every, (None, layout), 7, now)
-                && wanted.is_due(None, (None, layout), 7, now)
+            !off(&matched, now) && off(&matched, later),
+            "only a clean round after the data loss counts"
+        );
+        let other =
+            PeerRepairState { last_clean_round: Some((later, LayoutId(2))), ..matched.clone() };
+        assert!(off(&other, now), "the clean round used an older layout");
+        let requested = PeerRepairState { is_requested: true, ..done };
+        assert!(
+            requested.is_due(interval, (None, layout), 7, now)
+                && requested.is_due(None, (None, layout), 7, now)
         );
     }
 }

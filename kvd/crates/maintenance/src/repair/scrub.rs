@@ -3,7 +3,7 @@
 //! never read would otherwise go unnoticed until that copy is the last one. Token ranges are also
 //! scrubbed before another node drops its copy of them.
 
-use super::merkle_tree::Tree;
+use super::merkle_tree::MerkleTree;
 use bytes::{Buf, Bytes};
 use kvd_cluster::node::{Node, survey};
 use kvd_cluster::replica::corrupt;
@@ -13,7 +13,7 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
-use kvd_storage::{Proven, Store, StoreError, record};
+use kvd_storage::{Store, StoreError, VerifiedPage, record};
 use proto::token::Token;
 use proto::v1::{Level, ScrubCall, ScrubReply, ScrubRequest, ScrubView, answer, call};
 use std::collections::BTreeMap;
@@ -22,35 +22,35 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The node metadata key under which the scrub schedule is persisted.
-const FACT_CYCLE: &str = "scrub_cycle";
+const SCHEDULE_KEY: &str = "scrub_cycle";
 
 /// Maximum interval between checks for whether a scrub is due, because the wall clock may have been
 /// changed.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The schedule and rate limit for scrubbing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pace {
+pub struct ScrubConfig {
     /// The interval between automatic scrubs, or `None` if they are disabled.
-    pub every: Option<Duration>,
+    pub interval: Option<Duration>,
     /// Maximum bytes verified per second, so that client requests have priority.
     pub bytes_per_second: u64,
 }
 
 /// The scrubber of a node.
-pub struct Scrub {
+pub struct Scrubber {
     node: Arc<Node>,
-    tree: Arc<Tree>,
+    tree: Arc<MerkleTree>,
     view: Mutex<ScrubView>,
-    wanted: Notify,
-    pace: Pace,
+    wakeup: Notify,
+    config: ScrubConfig,
     /// Held while a page is read and throttled, so that all verification shares one rate limit.
-    turn: tokio::sync::Mutex<()>,
+    rate_lock: tokio::sync::Mutex<()>,
 }
 
 /// The persisted scrub schedule. Times are in Unix milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Cycle {
+struct ScrubSchedule {
     /// When the last full scrub completed, or 0 if none has.
     full_at_ms: u64,
     /// The start of the interval until the next scrub: the end of the last scrub, or the node's
@@ -58,43 +58,43 @@ struct Cycle {
     counted_from_ms: u64,
 }
 
-impl Cycle {
+impl ScrubSchedule {
     /// Loads the persisted schedule, or starts a new one on the node's first start.
-    async fn recall(store: &Store, now_ms: u64) -> Result<Self, StoreError> {
-        if let Some(kept) = store.fact(FACT_CYCLE)?
+    async fn load(store: &Store, now_ms: u64) -> Result<Self, StoreError> {
+        if let Some(kept) = store.node_metadata(SCHEDULE_KEY)?
             && let Ok(kept) = <[u8; 16]>::try_from(kept)
         {
             let mut kept = &kept[..];
             return Ok(Self { full_at_ms: kept.get_u64(), counted_from_ms: kept.get_u64() });
         }
         let begun = Self { full_at_ms: 0, counted_from_ms: now_ms };
-        begun.remember(store).await;
+        begun.save(store).await;
         Ok(begun)
     }
 
-    async fn remember(self, store: &Store) {
+    async fn save(self, store: &Store) {
         let bytes = [self.full_at_ms.to_be_bytes(), self.counted_from_ms.to_be_bytes()].concat();
-        let _ = store.put_fact(FACT_CYCLE, bytes).await; // if this fails, the next scrub merely runs sooner
+        let _ = store.put_node_metadata(SCHEDULE_KEY, bytes).await; // if this fails, the next scrub merely runs sooner
     }
 
     /// Returns when the next scrub is due. Setting the clock back does not postpone it by more than
     /// one interval.
-    fn due_at_ms(self, every: Option<Duration>, now_ms: u64) -> Option<u64> {
-        let every = every?.as_millis() as u64;
-        Some(self.counted_from_ms.min(now_ms).saturating_add(every))
+    fn due_at_ms(self, interval: Option<Duration>, now_ms: u64) -> Option<u64> {
+        let interval = interval?.as_millis() as u64;
+        Some(self.counted_from_ms.min(now_ms).saturating_add(interval))
     }
 }
 
-impl Scrub {
+impl Scrubber {
     /// Creates the scrubber for a node.
-    pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, pace: Pace) -> Arc<Self> {
+    pub fn new(node: &Arc<Node>, tree: &Arc<MerkleTree>, config: ScrubConfig) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
             view: Mutex::default(),
-            wanted: Notify::new(),
-            pace,
-            turn: tokio::sync::Mutex::new(()),
+            wakeup: Notify::new(),
+            config,
+            rate_lock: tokio::sync::Mutex::new(()),
         })
     }
 
@@ -109,42 +109,42 @@ impl Scrub {
                 due_at_ms: view.due_at_ms,
                 ..Default::default()
             };
-            self.wanted.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
     /// Runs scrubs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let store = &self.node.store;
-        let Ok(mut cycle) = Cycle::recall(store, clock::now_ms()).await else { return };
+        let Ok(mut schedule) = ScrubSchedule::load(store, clock::now_ms()).await else { return };
         loop {
             let now = clock::now_ms();
-            let due = cycle.due_at_ms(self.pace.every, now);
+            let due = schedule.due_at_ms(self.config.interval, now);
             {
                 let mut view = self.view();
-                (view.full_at_ms, view.due_at_ms) = (cycle.full_at_ms, due.unwrap_or(0));
+                (view.full_at_ms, view.due_at_ms) = (schedule.full_at_ms, due.unwrap_or(0));
             }
             let left = due.map(|due| Duration::from_millis(due.saturating_sub(now)));
             tokio::select! {
-                () = self.wanted.notified() => {}
-                () = tokio::time::sleep(left.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)) => {
-                    if left.is_some_and(|left| left <= LOOK_EVERY) {
+                () = self.wakeup.notified() => {}
+                () = tokio::time::sleep(left.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {
+                    if left.is_some_and(|left| left <= POLL_INTERVAL) {
                         self.start();
                     }
                     continue;
                 }
             }
-            let outcome = self.walk().await;
-            cycle.counted_from_ms = clock::now_ms();
+            let outcome = self.scrub_all().await;
+            schedule.counted_from_ms = clock::now_ms();
             if outcome.is_ok() {
-                cycle.full_at_ms = cycle.counted_from_ms;
-                cycle.remember(store).await;
+                schedule.full_at_ms = schedule.counted_from_ms;
+                schedule.save(store).await;
             }
-            self.end(outcome, cycle.counted_from_ms);
+            self.finish(outcome, schedule.counted_from_ms);
         }
     }
 
-    fn end(&self, outcome: Result<(), Failure>, now_ms: u64) {
+    fn finish(&self, outcome: Result<(), Failure>, now_ms: u64) {
         let mut view = self.view();
         (view.running, view.ended_at_ms) = (false, now_ms);
         match outcome {
@@ -158,15 +158,15 @@ impl Scrub {
         self.node.events.add(level, text);
     }
 
-    async fn walk(&self) -> Result<(), Failure> {
+    async fn scrub_all(&self) -> Result<(), Failure> {
         let mut from = Vec::new();
         loop {
-            let (page, healed) = self.prove_page(from, Token(u128::MAX)).await?;
+            let (page, healed) = self.verify_page(from, Token(u128::MAX)).await?;
             {
                 let mut view = self.view();
                 view.records += page.records;
                 view.bytes += page.bytes;
-                view.bad += page.bad.len() as u64;
+                view.bad += page.corrupt_keys.len() as u64;
                 view.healed += healed;
             }
             let Some(next) = page.next else { return Ok(()) };
@@ -180,14 +180,14 @@ impl Scrub {
     /// Verifies the records in a span of the ring and repairs corrupt ones, until the deadline
     /// `until`. Returns the part of the span that remains. From then on, anti-entropy sees an
     /// unrepairable record as different from every intact copy.
-    pub async fn prove(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
+    pub async fn verify_span(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
         let (first, last) = span.tokens();
         let mut from = first.to_bytes().to_vec();
         loop {
-            let (page, healed) = self.prove_page(from, last).await?;
+            let (page, healed) = self.verify_page(from, last).await?;
             // A leaf rebuilt during a compaction may be missing from the replacement file.
             let mut compaction = self.node.store.compaction();
-            if healed < page.bad.len() as u64 && compaction.borrow().running {
+            if healed < page.corrupt_keys.len() as u64 && compaction.borrow().running {
                 let ended = compaction.wait_for(|compaction| !compaction.running);
                 let _ = tokio::time::timeout_at(until.into(), ended).await; // the peer requests this span again
                 return Ok(Some(span));
@@ -204,16 +204,20 @@ impl Scrub {
 
     /// Verifies one page of records starting at a stored key, and repairs the corrupt ones. Returns
     /// the page and the number of repaired records.
-    async fn prove_page(&self, from: Vec<u8>, through: Token) -> Result<(Proven, u64), Failure> {
+    async fn verify_page(
+        &self,
+        from: Vec<u8>,
+        through: Token,
+    ) -> Result<(VerifiedPage, u64), Failure> {
         let page = {
-            let _turn = self.turn.lock().await;
-            self.node.intake.yield_to_requests().await;
+            let _guard = self.rate_lock.lock().await;
+            self.node.admission.yield_to_requests().await;
             let store = self.node.store.clone();
             // A page is thousands of cold records, so keep it off the request threads.
-            let page = blocking::spawn(move || store.prove(&from, through)).await;
+            let page = blocking::spawn(move || store.verify_checksums(&from, through)).await;
             let page = page.map_err(|_| errors::internal("the scrub was aborted"))?;
             let page = page.map_err(|error| store_failure(&error))?;
-            let seconds = page.bytes as f64 / self.pace.bytes_per_second.max(1) as f64;
+            let seconds = page.bytes as f64 / self.config.bytes_per_second.max(1) as f64;
             tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
             page
         };
@@ -221,14 +225,14 @@ impl Scrub {
             let (_, keyspace, key) = record::parse_key(stored_key)?;
             Key::new(keyspace, Bytes::copy_from_slice(key)).ok()
         };
-        let bad: Vec<Key> = page.bad.iter().filter_map(key).collect();
-        let copies = corrupt::in_background(&self.node, &bad).await;
+        let bad: Vec<Key> = page.corrupt_keys.iter().filter_map(key).collect();
+        let copies = corrupt::repair_in_background(&self.node, &bad).await;
         let mut unhealed: BTreeMap<KeyspaceId, Vec<u32>> = BTreeMap::new();
         for (key, copy) in bad.iter().zip(copies) {
             if !copy.is_ok_and(|copy| !copy.is_partial()) {
-                let shown = self.node.store.show_damage(key.clone()).await;
-                let shown = shown.map_err(|_| errors::storage_dropped())?;
-                shown.map_err(|error| store_failure(&error))?;
+                let marked = self.node.store.expose_corruption(key.clone()).await;
+                let marked = marked.map_err(|_| errors::storage_dropped())?;
+                marked.map_err(|error| store_failure(&error))?;
                 let leaf = Span::leaf_of(key.token()).first;
                 unhealed.entry(key.keyspace()).or_default().push(leaf);
             }
@@ -241,14 +245,14 @@ impl Scrub {
     }
 
     /// Starts a scrub or reports its progress, on every node or on the node named in the request.
-    pub async fn everywhere(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
-        let ask = ScrubCall { start: request.start };
-        let understand = |answer| match answer {
+    pub async fn handle_request(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
+        let params = ScrubCall { start: request.start };
+        let extract = |answer| match answer {
             answer::Body::Scrub(view) => Some(view),
             _ => None,
         };
-        let (body, here) = (call::Body::Scrub(ask), || self.here(ask));
-        let answers = survey::ask(&self.node, &request.node, body, here, understand).await?;
+        let (body, here) = (call::Body::Scrub(params), || self.handle_local(params));
+        let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<ScrubView, String>)| {
             outcome.unwrap_or_else(|error| ScrubView { node, error, ..Default::default() })
         };
@@ -256,8 +260,8 @@ impl Scrub {
     }
 
     /// Starts a scrub or reports its progress on this node.
-    pub fn here(&self, ask: ScrubCall) -> ScrubView {
-        if ask.start {
+    pub fn handle_local(&self, params: ScrubCall) -> ScrubView {
+        if params.start {
             self.start();
         }
         ScrubView { node: self.node.name(), ..self.view().clone() }
@@ -273,12 +277,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_scrub_is_due_a_cycle_after_the_last_whatever_the_wall_clock_did() {
-        let cycle = Cycle { full_at_ms: 5_000, counted_from_ms: 5_000 };
-        let every = Some(Duration::from_secs(10));
-        assert_eq!(cycle.due_at_ms(every, 6_000), Some(15_000));
-        assert_eq!(cycle.due_at_ms(every, 90_000), Some(15_000), "an overdue scrub is due immediately");
-        assert_eq!(cycle.due_at_ms(every, 1_000), Some(11_000), "the clock was set back");
-        assert_eq!(cycle.due_at_ms(None, 6_000), None);
+    fn next_scrub_is_due_one_interval_after_the_last_despite_clock_changes() {
+        let schedule = ScrubSchedule { full_at_ms: 5_000, counted_from_ms: 5_000 };
+        let interval = Some(Duration::from_secs(10));
+        assert_eq!(schedule.due_at_ms(interval, 6_000), Some(15_000));
+        assert_eq!(
+            schedule.due_at_ms(interval, 90_000),
+            Some(15_000),
+            "an overdue scrub is due immediately"
+        );
+        assert_eq!(schedule.due_at_ms(interval, 1_000), Some(11_000), "the clock was set back");
+        assert_eq!(schedule.due_at_ms(None, 6_000), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Removes expired records in keyspaces with a maximum TTL, without the agreement of all members. Drives
 //! `kvd_core::repair::reap`.
 
-use super::merkle_tree::Tree;
+use super::merkle_tree::MerkleTree;
 use futures_util::future::join_all;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
@@ -12,7 +12,7 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::repair::reap::{self, Report};
+use kvd_core::repair::reap::{self, ExpiryReport};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::{Store, StoreError};
@@ -22,10 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The interval between rounds.
-const EVERY: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval after a round that had to keep records, unless more records become due earlier.
-const RETRY_EVERY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of keys that are removed together.
 const KEYS_MAX: usize = 2048;
@@ -39,7 +39,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The condition for removing the records of one keyspace.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Rule {
+struct PurgeRule {
     ttl_max_ms: u64,
     replicas: u8,
     /// The cutoff time in Unix milliseconds. Records that expired later are not considered.
@@ -52,16 +52,16 @@ struct Rule {
 struct Candidate {
     key: Key,
     digest: Digest,
-    rule: Rule,
-    reports: Vec<Report>,
+    rule: PurgeRule,
+    reports: Vec<ExpiryReport>,
 }
 
 /// One pass over the expiry index.
-struct Round<'a> {
+struct PurgeRound<'a> {
     node: &'a Node,
-    tree: &'a Tree,
+    tree: &'a MerkleTree,
     cluster: &'a Cluster,
-    rules: &'a BTreeMap<KeyspaceId, Rule>,
+    rules: &'a BTreeMap<KeyspaceId, PurgeRule>,
     /// The current time, taken before any replica is queried.
     now_ms: u64,
     /// The members that can be queried for reports.
@@ -70,23 +70,24 @@ struct Round<'a> {
 }
 
 /// Purges expired records until the node stops.
-pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
+pub async fn run(node: Arc<Node>, tree: Arc<MerkleTree>) {
     let mut postponed = None;
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now_ms = clock::now_ms();
         let responsive = cluster.peers.keys().copied().filter(|uid| cluster.is_usable(*uid));
         let responsive: BTreeSet<Uid> = responsive.collect();
-        let all_report = responsive.len() == cluster.peers.len() && node.vote.is_given();
+        let all_report =
+            responsive.len() == cluster.peers.len() && node.read_eligibility.is_eligible();
         let rules = cluster.layout.keyspaces().iter().filter_map(|(id, keyspace)| {
-            Some((*id, Rule::of(keyspace, &node, &cluster, now_ms, all_report)?))
+            Some((*id, PurgeRule::for_keyspace(keyspace, &node, &cluster, now_ms, all_report)?))
         });
-        let rules: BTreeMap<KeyspaceId, Rule> = rules.collect();
+        let rules: BTreeMap<KeyspaceId, PurgeRule> = rules.collect();
         if postponed.as_ref().is_some_and(|(last, until)| *last == rules && clock::now() < *until) {
             continue;
         }
-        let mut round = Round {
+        let mut round = PurgeRound {
             node: &node,
             tree: &tree,
             cluster: &cluster,
@@ -97,20 +98,20 @@ pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
         };
         // A storage error stops the node.
         let _ = round.run().await;
-        postponed = round.has_kept_records.then(|| (rules, clock::now() + RETRY_EVERY));
+        postponed = round.has_kept_records.then(|| (rules, clock::now() + RETRY_INTERVAL));
     }
 }
 
 /// Reports the horizons of this node's records to another replica, which has the layout of `cluster`.
-pub(super) async fn report(
+pub(super) async fn report_horizons(
     node: &Node,
-    tree: &Tree,
+    tree: &MerkleTree,
     cluster: &Cluster,
     keys: Vec<Tombstone>,
 ) -> Result<ReapAnswer, Failure> {
     let keys = keys.into_iter().map(|it| key_from_peer(it.keyspace, it.key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
-    let had_vote = node.vote.is_given();
+    let had_vote = node.read_eligibility.is_eligible();
     let horizons = tree.read(move |store| {
         let horizon = |key| Ok(store.horizon(key)?.map_or(0, |(horizon_ms, _)| horizon_ms));
         keys.iter().map(horizon).collect::<Result<Vec<u64>, StoreError>>()
@@ -120,13 +121,13 @@ pub(super) async fn report(
     if node.cluster()?.layout.id() != cluster.layout.id() {
         return Err(errors::layout_stale());
     }
-    let no_vote = !(had_vote && node.vote.is_given());
+    let no_vote = !(had_vote && node.read_eligibility.is_eligible());
     Ok(ReapAnswer { horizons_ms, no_vote, ..ReapAnswer::default() })
 }
 
-impl Rule {
+impl PurgeRule {
     /// Returns the purge rule for a keyspace, or `None` if nothing can be removed from it now.
-    fn of(
+    fn for_keyspace(
         keyspace: &Keyspace,
         node: &Node,
         cluster: &Cluster,
@@ -134,14 +135,14 @@ impl Rule {
         all_report: bool,
     ) -> Option<Self> {
         let ttl_max_ms = keyspace.ttl_max_ms;
-        let margin = Duration::from_millis(reap::clocks_may_differ_ms(ttl_max_ms));
+        let margin = Duration::from_millis(reap::max_clock_skew_ms(ttl_max_ms));
         if ttl_max_ms == 0 || !clocks_agree(cluster, margin) {
             return None;
         }
         let needs_reports =
             node.has_feature(Feature::ObjectMetadata) && !keyspace.is_linearizable();
         let through_ms = match needs_reports {
-            false => reap::forgotten_through(ttl_max_ms, now_ms)?,
+            false => reap::removal_cutoff_ms(ttl_max_ms, now_ms)?,
             // While data moves, a majority of one replica set need not overlap a majority of the other.
             true if !cluster.history.is_settled() => return None,
             true => reap::horizon_limit_ms(ttl_max_ms, now_ms, all_report)?,
@@ -150,18 +151,19 @@ impl Rule {
     }
 }
 
-impl Round<'_> {
+impl PurgeRound<'_> {
     async fn run(&mut self) -> Result<(), Failure> {
         let Some(through_ms) = self.rules.values().map(|rule| rule.through_ms).max() else {
             return Ok(());
         };
         let mut after: Option<(u64, Key)> = None;
         loop {
-            self.node.intake.yield_to_requests().await;
-            if self.node.intake.is_stopping() {
+            self.node.admission.yield_to_requests().await;
+            if self.node.admission.is_stopping() {
                 return Ok(());
             }
-            let read = move |store: &Store| store.ended(after.as_ref(), through_ms, KEYS_MAX);
+            let read =
+                move |store: &Store| store.expired_keys(after.as_ref(), through_ms, KEYS_MAX);
             let page = self.tree.read(read).await?;
             let Some(last) = page.last().cloned() else { return Ok(()) };
             after = Some(last);
@@ -170,14 +172,14 @@ impl Round<'_> {
             let mut removals = Vec::with_capacity(candidates.len());
             for Candidate { key, digest, rule, reports } in candidates {
                 if !rule.needs_reports
-                    || reap::may_forget(
+                    || reap::can_remove_expired(
                         &reports,
                         rule.replicas.into(),
                         rule.ttl_max_ms,
                         self.now_ms,
                     )
                 {
-                    removals.push(self.node.store.reap(key, digest));
+                    removals.push(self.node.store.collect_tombstone(key, digest));
                 } else {
                     self.has_kept_records = true;
                 }
@@ -195,8 +197,8 @@ impl Round<'_> {
             let rule = *self.rules.get(&key.keyspace())?;
             (ends_ms <= rule.through_ms).then_some((key, rule))
         });
-        let due: Vec<(Key, Rule)> = due.collect();
-        let had_vote = self.node.vote.is_given();
+        let due: Vec<(Key, PurgeRule)> = due.collect();
+        let had_vote = self.node.read_eligibility.is_eligible();
         let current = self.tree.read(move |store| {
             let current = due.into_iter().map(|(key, rule)| match rule.needs_reports {
                 true => Ok((store.horizon(&key)?, key, rule)),
@@ -205,12 +207,12 @@ impl Round<'_> {
             current.collect::<Result<Vec<_>, StoreError>>()
         });
         let current = current.await?;
-        let votes = had_vote && self.node.vote.is_given();
+        let votes = had_vote && self.node.read_eligibility.is_eligible();
         let mut candidates = Vec::with_capacity(current.len());
         for (record, key, rule) in current {
             match record {
                 Some((horizon_ms, digest)) if horizon_ms <= rule.through_ms => {
-                    let reports = vec![Report { horizon_ms, votes }];
+                    let reports = vec![ExpiryReport { horizon_ms, is_eligible: votes }];
                     candidates.push(Candidate { key, digest, rule, reports });
                 }
                 Some(_) => self.has_kept_records = true,
@@ -226,7 +228,7 @@ impl Round<'_> {
         for (index, it) in candidates.iter_mut().enumerate().filter(|(_, it)| it.rule.needs_reports)
         {
             let replicas =
-                preference::homes(&self.cluster.layout, it.rule.replicas, it.key.token());
+                preference::primaries(&self.cluster.layout, it.rule.replicas, it.key.token());
             if !replicas.contains(&self.node.uid) {
                 it.reports.clear(); // a stray copy is handed over to the replicas instead
                 continue;
@@ -255,7 +257,7 @@ impl Round<'_> {
                 continue;
             };
             for (index, horizon_ms) in indexes.iter().zip(horizons_ms) {
-                candidates[*index].reports.push(Report { horizon_ms, votes: !no_vote });
+                candidates[*index].reports.push(ExpiryReport { horizon_ms, is_eligible: !no_vote });
             }
         }
     }
@@ -275,7 +277,7 @@ async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> 
 /// Returns whether this node's clock is within half of `margin` of a majority of the members'
 /// clocks.
 fn clocks_agree(cluster: &Cluster, margin: Duration) -> bool {
-    let differs = cluster.peers.values().map(|peer| peer.clock_differs_by());
+    let differs = cluster.peers.values().map(|peer| peer.clock_skew());
     let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();
     2 * agree > cluster.peers.len() + 1
 }

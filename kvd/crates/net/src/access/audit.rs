@@ -15,7 +15,7 @@ use tonic::Status;
 const FILE: &str = "audit.jsonl";
 
 /// The name of the rotated audit log.
-const BEFORE: &str = "audit.1.jsonl";
+const ROTATED_FILE: &str = "audit.1.jsonl";
 
 /// The size at which the audit log is rotated. Rotation overwrites the previous rotated file.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
@@ -33,13 +33,13 @@ pub struct Caller<'a> {
 }
 
 /// A node's audit log.
-pub struct Audit {
+pub struct AuditLog {
     dir: PathBuf,
     file: Mutex<Option<File>>,
 }
 
 #[derive(Serialize)]
-struct Line<'a> {
+struct AuditEntry<'a> {
     at_ms: u64,
     who: &'a str,
     from: String,
@@ -51,7 +51,7 @@ struct Line<'a> {
     why: &'a str,
 }
 
-impl Audit {
+impl AuditLog {
     /// Creates a handle for the audit log in `data_dir`. The file is opened on the first write.
     pub fn new(data_dir: &Path) -> Self {
         Self { dir: data_dir.to_owned(), file: Mutex::new(None) }
@@ -59,26 +59,26 @@ impl Audit {
 
     /// Appends an entry. If the write fails, the entry goes to the server log instead, because an
     /// administrative change must not depend on this file being writable.
-    pub fn add(&self, caller: Caller<'_>, what: &str, on: &str, outcome: Result<(), &Status>) {
-        let what_of = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
+    pub fn record(&self, caller: Caller<'_>, what: &str, on: &str, outcome: Result<(), &Status>) {
+        let truncate = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
         let detail = outcome.err().and_then(detail);
         let why = match (&detail, outcome) {
             (Some(detail), _) => detail.what.as_str(),
             (None, Err(status)) => status.message(),
             (None, Ok(())) => "",
         };
-        let line = Line {
+        let line = AuditEntry {
             at_ms: clock::now_ms(),
             who: caller.name.unwrap_or("anybody"),
             from: caller.from.map(|from| from.to_string()).unwrap_or_default(),
             what,
-            on: &what_of(on),
+            on: &truncate(on),
             outcome: match (&detail, outcome) {
                 (_, Ok(())) => "done",
                 (Some(detail), Err(_)) => code_name(detail.code()),
                 (None, Err(_)) => "FAILED",
             },
-            why: &what_of(why),
+            why: &truncate(why),
         };
         let Ok(mut text) = serde_json::to_vec(&line) else { return };
         text.push(b'\n');
@@ -94,7 +94,7 @@ impl Audit {
         if let Some(file) = &*open
             && file.metadata()?.len() + line.len() as u64 > BYTES_MAX
         {
-            std::fs::rename(&path, self.dir.join(BEFORE))?;
+            std::fs::rename(&path, self.dir.join(ROTATED_FILE))?;
             *open = None;
         }
         let file = match &mut *open {
@@ -117,11 +117,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_tells_what_was_done_and_what_came_of_it_and_the_file_is_bounded() {
+    fn entries_record_action_and_outcome_and_file_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
-        let audit = Audit::new(dir.path());
-        audit.add(Caller::default(), "drain", "n2", Ok(()));
-        audit.add(Caller::default(), "drain", "n9", Err(&Status::not_found("no such node")));
+        let audit = AuditLog::new(dir.path());
+        audit.record(Caller::default(), "drain", "n2", Ok(()));
+        audit.record(Caller::default(), "drain", "n9", Err(&Status::not_found("no such node")));
         let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
         let lines: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -130,10 +130,10 @@ mod tests {
 
         let full = File::options().append(true).open(dir.path().join(FILE)).unwrap();
         full.set_len(BYTES_MAX).unwrap();
-        audit.add(Caller::default(), "gc", "", Ok(()));
+        audit.record(Caller::default(), "gc", "", Ok(()));
         let size = |name| std::fs::metadata(dir.path().join(name)).unwrap().len();
-        assert!(size(BEFORE) == BYTES_MAX && size(FILE) < 1000);
-        audit.add(Caller::default(), "gc", "", Ok(()));
+        assert!(size(ROTATED_FILE) == BYTES_MAX && size(FILE) < 1000);
+        audit.record(Caller::default(), "gc", "", Ok(()));
         assert!(size(FILE) > 0);
     }
 }

@@ -33,7 +33,7 @@ impl Right {
 }
 
 /// The wildcard that matches every keyspace without an entry of its own.
-const EVERY: &str = "*";
+const ANY_KEYSPACE: &str = "*";
 
 /// The access control list: certificate name → keyspace → permission. Without an access file, every
 /// client is allowed to do everything.
@@ -55,9 +55,11 @@ pub enum AccessError {
     #[error("access file {0} defines no admin: give at least one certificate \"*\" = \"admin\"")]
     NoAdmin(PathBuf),
     /// The file grants admin rights for a single keyspace, which is not supported.
-    #[error("access file {0}: {1} has admin rights on keyspace {2} only, but admin rights are \
-         cluster-wide: use \"*\" = \"admin\"")]
-    PartAdmin(PathBuf, String, String),
+    #[error(
+        "access file {0}: {1} has admin rights on keyspace {2} only, but admin rights are \
+         cluster-wide: use \"*\" = \"admin\""
+    )]
+    KeyspaceScopedAdmin(PathBuf, String, String),
 }
 
 impl Access {
@@ -76,11 +78,11 @@ impl Access {
         let map: BTreeMap<String, BTreeMap<String, Right>> = toml::from_str(text)
             .map_err(|error| AccessError::Parse(file.to_owned(), error.to_string()))?;
         for (name, rights) in &map {
-            let part = |(keyspace, right): &(&String, &Right)| {
-                **right == Right::Admin && keyspace.as_str() != EVERY
+            let is_scoped_admin = |(keyspace, right): &(&String, &Right)| {
+                **right == Right::Admin && keyspace.as_str() != ANY_KEYSPACE
             };
-            if let Some((keyspace, _)) = rights.iter().find(part) {
-                return Err(AccessError::PartAdmin(
+            if let Some((keyspace, _)) = rights.iter().find(is_scoped_admin) {
+                return Err(AccessError::KeyspaceScopedAdmin(
                     file.to_owned(),
                     name.clone(),
                     keyspace.clone(),
@@ -88,7 +90,7 @@ impl Access {
             }
         }
         let access = Self { map: Some(map) };
-        let is_admin = |name: &String| access.right(name, EVERY) == Some(Right::Admin);
+        let is_admin = |name: &String| access.right(name, ANY_KEYSPACE) == Some(Right::Admin);
         match access.map.iter().flatten().any(|(name, _)| is_admin(name)) {
             true => Ok(access),
             false => Err(AccessError::NoAdmin(file.to_owned())),
@@ -96,13 +98,13 @@ impl Access {
     }
 
     /// Returns whether access control is enabled, in which case clients must present a certificate.
-    pub fn is_limited(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.map.is_some()
     }
 
     fn right(&self, name: &str, keyspace: &str) -> Option<Right> {
         let rights = self.map.as_ref()?.get(name)?;
-        rights.get(keyspace).or_else(|| rights.get(EVERY)).copied()
+        rights.get(keyspace).or_else(|| rights.get(ANY_KEYSPACE)).copied()
     }
 
     /// Checks that the client with certificate name `name` has `right` in `keyspace`.
@@ -110,23 +112,23 @@ impl Access {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
         match self.allows(name, right, keyspace) {
             true => Ok(()),
-            false => Err(refused(name, right, Some(keyspace))),
+            false => Err(permission_error(name, right, Some(keyspace))),
         }
     }
 
     /// Checks that the client is allowed to administer the cluster.
     pub fn check_admin(&self, name: Option<&str>) -> Result<(), Failure> {
-        match self.allows(name, Right::Admin, EVERY) {
+        match self.allows(name, Right::Admin, ANY_KEYSPACE) {
             true => Ok(()),
-            false => Err(refused(name, Right::Admin, None)),
+            false => Err(permission_error(name, Right::Admin, None)),
         }
     }
 
     /// Checks that the client is allowed to view the cluster's status.
-    pub fn check_known(&self, name: Option<&str>) -> Result<(), Failure> {
-        match self.knows(name) {
+    pub fn check_status_access(&self, name: Option<&str>) -> Result<(), Failure> {
+        match self.can_view_status(name) {
             true => Ok(()),
-            false => Err(refused(name, Right::Read, None)),
+            false => Err(permission_error(name, Right::Read, None)),
         }
     }
 
@@ -139,7 +141,7 @@ impl Access {
     }
 
     /// Returns whether the client may view the cluster's status, which any permission allows.
-    pub fn knows(&self, name: Option<&str>) -> bool {
+    pub fn can_view_status(&self, name: Option<&str>) -> bool {
         match (&self.map, name) {
             (None, _) => true,
             (Some(map), Some(name)) => map.get(name).is_some_and(|rights| !rights.is_empty()),
@@ -148,9 +150,9 @@ impl Access {
     }
 }
 
-fn refused(name: Option<&str>, right: Right, keyspace: Option<&str>) -> Failure {
+fn permission_error(name: Option<&str>, right: Right, keyspace: Option<&str>) -> Failure {
     match name {
-        None => errors::certificate_wanted(),
+        None => errors::certificate_required(),
         Some(name) => errors::not_permitted(name, right.name(), keyspace),
     }
 }
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_includes_the_lesser_ones_and_a_named_keyspace_goes_before_the_rest() {
+    fn rights_include_lower_rights_and_named_keyspace_overrides_wildcard() {
         let access = parse(MAP).unwrap();
         let may = |name, right, keyspace| access.allows(Some(name), right, keyspace);
         assert!(may("orders", Right::Write, "orders") && may("orders", Right::Read, "orders"));
@@ -181,16 +183,20 @@ mod tests {
         assert!(!may("orders", Right::Admin, "*"));
         assert!(may("audit", Right::Read, "billing") && !may("audit", Right::Read, "orders"));
         assert!(may("ops", Right::Write, "orders") && may("ops", Right::Admin, "*"));
-        assert!(!may("nobody", Right::Read, "orders") && !access.knows(Some("nobody")));
-        assert!(!access.allows(None, Right::Read, "orders") && access.knows(Some("audit")));
+        assert!(!may("nobody", Right::Read, "orders") && !access.can_view_status(Some("nobody")));
+        assert!(
+            !access.allows(None, Right::Read, "orders") && access.can_view_status(Some("audit"))
+        );
         assert!(Access::default().allows(None, Right::Admin, "*"));
     }
 
     #[test]
-    fn a_map_that_cannot_be_meant_is_refused_in_words() {
+    fn invalid_access_file_is_rejected_with_an_explanation() {
         let why = |text| parse(text).unwrap_err().to_string();
         assert!(why("a = { default = \"read\" }").contains("defines no admin"));
-        assert!(why("a = { default = \"admin\" }").contains("admin rights on keyspace default only"));
+        assert!(
+            why("a = { default = \"admin\" }").contains("admin rights on keyspace default only")
+        );
         let unknown = why("\na = { default = \"rw\" }");
         assert!(unknown.contains("line 2") && unknown.contains("rw"), "{unknown}");
         assert!(why("a = 1").contains("line 1"));

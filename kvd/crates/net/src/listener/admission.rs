@@ -5,7 +5,7 @@
 //! again when it is complete. It takes a permit only at the second check, because slow senders
 //! could otherwise hold all permits.
 
-use super::slow::SlowRequests;
+use super::slow::SlowRequestLog;
 use crate::errors::{self, Failure};
 use arc_swap::ArcSwapOption;
 use kvd_core::admission::{self, Admission};
@@ -34,22 +34,22 @@ const ADJUST_EVERY: Duration = Duration::from_millis(250);
 /// The node is considered under load, for [`preemption`], once this many requests within
 /// [`ADJUST_EVERY`] have each found [`LOADED_CONCURRENCY`] others in flight.
 const LOADED_REQUESTS: u64 = 256;
-const LOADED_AT_ONCE: u32 = 8;
+const LOADED_CONCURRENCY: u32 = 8;
 
 /// The loaded state is reset after this many intervals, because requests may be accumulating only
 /// as a result of batch scheduling.
-const LOADED_LOOKS: u64 = 8;
+const LOADED_RESET_INTERVALS: u64 = 8;
 
 /// Decides which client requests the node accepts.
-pub struct Intake {
-    places: Semaphore,
+pub struct AdmissionControl {
+    permits: Semaphore,
     /// The current limit on in-flight requests.
     limit: AtomicUsize,
     /// The total number of completed requests.
-    answered: AtomicU64,
+    completed: AtomicU64,
     /// The number of requests since the last adjustment that found [`LOADED_CONCURRENCY`] others in
     /// flight.
-    crowded: AtomicU64,
+    contended: AtomicU64,
     /// Whether the node is shutting down. In-flight requests are allowed to finish.
     stopping: AtomicBool,
     /// The node's name, for the error message, if an operator has drained it. A drained node still
@@ -59,65 +59,65 @@ pub struct Intake {
     /// Notified when the node may have started or stopped accepting requests.
     pub changed: Notify,
     /// The slow request log.
-    pub slow: SlowRequests,
+    pub slow: SlowRequestLog,
 }
 
 /// A permit for one in-flight request, released on drop.
-pub struct Admitted<'a> {
+pub struct AdmissionPermit<'a> {
     /// The time at which the request was admitted.
     pub since: Instant,
-    intake: &'a Intake,
-    _place: SemaphorePermit<'a>,
+    control: &'a AdmissionControl,
+    _permit: SemaphorePermit<'a>,
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for AdmissionPermit<'_> {
     fn drop(&mut self) {
-        self.intake.answered.fetch_add(1, Ordering::Relaxed);
+        self.control.completed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Default for Intake {
+impl Default for AdmissionControl {
     fn default() -> Self {
         Self {
-            places: Semaphore::new(REQUESTS_MAX),
-            limit: AtomicUsize::new(admission::AT_LEAST),
-            answered: AtomicU64::new(0),
-            crowded: AtomicU64::new(0),
+            permits: Semaphore::new(REQUESTS_MAX),
+            limit: AtomicUsize::new(admission::MIN_LIMIT),
+            completed: AtomicU64::new(0),
+            contended: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             drained: ArcSwapOption::empty(),
             disk_full: AtomicBool::new(false),
             changed: Notify::new(),
-            slow: SlowRequests::default(),
+            slow: SlowRequestLog::default(),
         }
     }
 }
 
-impl Intake {
+impl AdmissionControl {
     /// Admits a request, or returns an error if the node is overloaded, drained or shutting down.
-    pub fn admit(&self) -> Result<Admitted<'_>, Failure> {
-        self.has_place()?;
-        let place = self.places.try_acquire().map_err(|_| overloaded())?;
-        if self.under_way() > LOADED_AT_ONCE
-            && self.crowded.fetch_add(1, Ordering::Relaxed) + 1 == LOADED_REQUESTS
+    pub fn admit(&self) -> Result<AdmissionPermit<'_>, Failure> {
+        self.check_capacity()?;
+        let permit = self.permits.try_acquire().map_err(|_| overloaded())?;
+        if self.in_flight() > LOADED_CONCURRENCY
+            && self.contended.fetch_add(1, Ordering::Relaxed) + 1 == LOADED_REQUESTS
         {
             preemption::set_loaded(true);
         }
-        Ok(Admitted { since: clock::now(), intake: self, _place: place })
+        Ok(AdmissionPermit { since: clock::now(), control: self, _permit: permit })
     }
 
     /// Checks whether a request would be admitted now, without taking a permit.
-    pub fn has_place(&self) -> Result<(), Failure> {
-        self.is_open()?;
-        match self.under_way() as usize >= self.limit.load(Ordering::Relaxed) {
+    pub fn check_capacity(&self) -> Result<(), Failure> {
+        self.check_accepting()?;
+        match self.in_flight() as usize >= self.limit.load(Ordering::Relaxed) {
             true => Err(overloaded()),
             false => Ok(()),
         }
     }
 
     /// Checks that the node is neither shutting down nor drained, regardless of its load.
-    pub fn is_open(&self) -> Result<(), Failure> {
+    pub fn check_accepting(&self) -> Result<(), Failure> {
         if self.is_stopping() {
-            return Err(errors::draining());
+            return Err(errors::shutting_down());
         }
         match &*self.drained.load() {
             Some(name) => Err(errors::drained(name)),
@@ -126,8 +126,8 @@ impl Intake {
     }
 
     /// Returns the number of in-flight requests.
-    pub fn under_way(&self) -> u32 {
-        (REQUESTS_MAX - self.places.available_permits()) as u32
+    pub fn in_flight(&self) -> u32 {
+        (REQUESTS_MAX - self.permits.available_permits()) as u32
     }
 
     /// Returns whether the node is shutting down.
@@ -168,16 +168,16 @@ impl Intake {
     }
 
     /// Waits up to `timeout` for in-flight requests to finish.
-    pub async fn finish(&self, patience: Duration) {
-        let all = self.places.acquire_many(REQUESTS_MAX as u32);
-        if tokio::time::timeout(patience, all).await.is_err() {
+    pub async fn wait_for_in_flight(&self, timeout: Duration) {
+        let all = self.permits.acquire_many(REQUESTS_MAX as u32);
+        if tokio::time::timeout(timeout, all).await.is_err() {
             tracing::warn!("timed out waiting for in-flight requests; aborting them");
         }
     }
 
     /// Returns whether enough requests are in flight that background work should yield.
     pub fn is_busy(&self) -> bool {
-        self.under_way() as usize >= REQUESTS_BUSY
+        self.in_flight() as usize >= REQUESTS_BUSY
     }
 
     /// Waits while the node is busy, for at most half a second.
@@ -190,23 +190,23 @@ impl Intake {
 
     /// Periodically adjusts the concurrency limit to the measured throughput. Runs until the node
     /// stops.
-    pub async fn adjust(self: Arc<Self>) {
+    pub async fn run_limit_adjustment(self: Arc<Self>) {
         let mut admission = Admission::new(REQUESTS_MAX);
-        let (mut before, mut looked) = (0, clock::now());
-        let mut look = tokio::time::interval(ADJUST_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for looks in 1.. {
-            look.tick().await;
-            let now = self.answered.load(Ordering::Relaxed);
-            let ms = looked.elapsed().as_millis() as u64;
+        let (mut before, mut last_tick) = (0, clock::now());
+        let mut ticker = tokio::time::interval(ADJUST_EVERY);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for ticks in 1.. {
+            ticker.tick().await;
+            let now = self.completed.load(Ordering::Relaxed);
+            let ms = last_tick.elapsed().as_millis() as u64;
             if ms == 0 {
                 continue;
             }
-            let is_loaded = self.crowded.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS;
-            preemption::set_loaded(is_loaded && looks % LOADED_LOOKS != 0);
-            admission.answered(now.saturating_sub(before), ms);
+            let is_loaded = self.contended.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS;
+            preemption::set_loaded(is_loaded && ticks % LOADED_RESET_INTERVALS != 0);
+            admission.record_completed(now.saturating_sub(before), ms);
             self.limit.store(admission.limit(), Ordering::Relaxed);
-            (before, looked) = (now, clock::now());
+            (before, last_tick) = (now, clock::now());
         }
     }
 }

@@ -51,21 +51,21 @@ impl BrowserPolicy {
     /// Classifies the sender of a request, or rejects the request.
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<Sender, Failure> {
         let headers = request.headers();
-        let origin = text(headers, ORIGIN.as_str());
+        let origin = header_text(headers, ORIGIN.as_str());
         if let Some(allowed) = headers.get(ORIGIN).filter(|it| self.origins.contains(it)) {
             return Ok(Sender::AllowedOrigin(allowed.clone()));
         }
         // Browsers send this only to localhost and over HTTPS, and neither can be rebound.
-        if let Some(site) = text(headers, "sec-fetch-site") {
+        if let Some(site) = header_text(headers, "sec-fetch-site") {
             let follows_link = request.method() == Method::GET
-                && text(headers, "sec-fetch-dest") == Some("document");
+                && header_text(headers, "sec-fetch-dest") == Some("document");
             return match matches!(site, "same-origin" | "none") || follows_link {
                 true => Ok(Sender::Browser),
                 false => Err(failures::cross_origin(origin)),
             };
         }
         let authority = request.uri().authority().map(Authority::as_str);
-        let host = authority.or_else(|| text(headers, HOST.as_str())).unwrap_or_default();
+        let host = authority.or_else(|| header_text(headers, HOST.as_str())).unwrap_or_default();
         match origin {
             Some(origin) if !is_same_origin(origin, host, headers) => {
                 Err(failures::cross_origin(Some(origin)))
@@ -132,7 +132,7 @@ impl Sender {
 
 /// Returns the value of a header. A non-ASCII value is returned as an empty string, so that the
 /// header still counts as present.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
@@ -141,7 +141,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 /// need a successful preflight.
 fn is_same_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
-    let mut hosts = [host].into_iter().chain(text(headers, "x-forwarded-host"));
+    let mut hosts = [host].into_iter().chain(header_text(headers, "x-forwarded-host"));
     hosts.any(|host| host.eq_ignore_ascii_case(authority))
 }
 

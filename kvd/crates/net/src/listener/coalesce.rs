@@ -16,44 +16,50 @@ use tokio::task::{JoinHandle, yield_now};
 use tonic::transport::server::Connected;
 
 /// Maximum number of buffered bytes.
-const HELD_BYTES_MAX: usize = 32 * 1024;
+const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum size of a buffered write. Larger writes are not worth copying.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 
 /// A stream wrapper that coalesces writes. Connections that do not start with the HTTP/2 preface
 /// pass through unchanged.
-pub struct Coalesced<S> {
+pub struct CoalescingStream<S> {
     stream: S,
     /// Whether the connection is HTTP/2, or `None` before the first read.
     is_http2: Option<bool>,
-    held: BytesMut,
+    buffer: BytesMut,
     /// A task that completes after the other ready tasks have run.
-    others: Option<JoinHandle<()>>,
+    yield_task: Option<JoinHandle<()>>,
     /// Whether data has been written since the underlying stream was last flushed.
     is_unflushed: bool,
 }
 
-impl<S: AsyncWrite + Unpin> Coalesced<S> {
+impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
     /// Wraps a stream that has not been read from yet.
     pub fn new(stream: S) -> Self {
-        Self { stream, is_http2: None, held: BytesMut::new(), others: None, is_unflushed: false }
+        Self {
+            stream,
+            is_http2: None,
+            buffer: BytesMut::new(),
+            yield_task: None,
+            is_unflushed: false,
+        }
     }
 
-    fn send_held(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
+    fn poll_write_buffer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffer.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 // Free the buffer so that an idle connection holds no memory.
-                all if all == self.held.len() => self.held = BytesMut::new(),
-                some => self.held.advance(some),
+                all if all == self.buffer.len() => self.buffer = BytesMut::new(),
+                some => self.buffer.advance(some),
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -65,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
         let before = into.filled().len();
         if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {
             // HTTP/2 now drops the connection and assumes that everything it flushed has been sent.
-            self.others = None;
+            self.yield_task = None;
             let _ = self.poll_flush(context);
             return Poll::Ready(Err(error));
         }
@@ -74,7 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -90,17 +96,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
         if self.is_http2 != Some(true) || bytes > SMALL_BYTES_MAX {
-            ready!(self.send_held(context))?;
+            ready!(self.poll_write_buffer(context))?;
             return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         }
-        if self.held.len() + bytes > HELD_BYTES_MAX {
-            ready!(self.send_held(context))?;
+        if self.buffer.len() + bytes > BUFFER_BYTES_MAX {
+            ready!(self.poll_write_buffer(context))?;
         }
         if !std::mem::replace(&mut self.is_unflushed, true) {
-            self.others = Some(tokio::spawn(yield_now()));
-            self.held.reserve(SMALL_BYTES_MAX);
+            self.yield_task = Some(tokio::spawn(yield_now()));
+            self.buffer.reserve(SMALL_BYTES_MAX);
         }
-        slices.iter().for_each(|slice| self.held.extend_from_slice(slice));
+        slices.iter().for_each(|slice| self.buffer.extend_from_slice(slice));
         Poll::Ready(Ok(bytes))
     }
 
@@ -109,23 +115,27 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.others.as_mut().is_some_and(|others| Pin::new(others).poll(context).is_pending()) {
+        if self
+            .yield_task
+            .as_mut()
+            .is_some_and(|others| Pin::new(others).poll(context).is_pending())
+        {
             return Poll::Ready(Ok(()));
         }
-        self.others = None;
-        ready!(self.send_held(context))?;
+        self.yield_task = None;
+        ready!(self.poll_write_buffer(context))?;
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.is_unflushed = false;
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.send_held(context))?;
+        ready!(self.poll_write_buffer(context))?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 
-impl<S: Connected> Connected for Coalesced<S> {
+impl<S: Connected> Connected for CoalescingStream<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -143,68 +153,72 @@ mod tests {
 
     /// Returns a server that has read `initial_bytes`, and its client, connected by a pipe of
     /// `capacity` bytes.
-    async fn connect(said: &[u8], room: usize) -> (Coalesced<DuplexStream>, DuplexStream) {
-        let (server, mut client) = duplex(room);
-        client.write_all(said).await.unwrap();
-        let mut server = Coalesced::new(server);
-        server.read_exact(&mut vec![0; said.len()]).await.unwrap();
+    async fn connect(
+        initial_bytes: &[u8],
+        capacity: usize,
+    ) -> (CoalescingStream<DuplexStream>, DuplexStream) {
+        let (server, mut client) = duplex(capacity);
+        client.write_all(initial_bytes).await.unwrap();
+        let mut server = CoalescingStream::new(server);
+        server.read_exact(&mut vec![0; initial_bytes.len()]).await.unwrap();
         (server, client)
     }
 
-    async fn say(server: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) {
+    async fn write_and_flush(server: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) {
         server.write_all(bytes).await.unwrap();
         server.flush().await.unwrap();
     }
 
     #[tokio::test]
-    async fn answers_go_together_though_nothing_is_flushed_after_them() {
+    async fn coalesced_responses_are_sent_without_another_flush() {
         let (mut server, mut client) = connect(PREFACE, 100).await;
-        say(&mut server, b"a").await;
-        say(&mut server, b"b").await;
+        write_and_flush(&mut server, b"a").await;
+        write_and_flush(&mut server, b"b").await;
         assert!(client.read_u8().now_or_never().is_none());
         tokio::spawn(async move { server.read_u8().await });
-        let heard = tokio::time::timeout(Duration::from_secs(30), client.read_u16()).await;
-        assert_eq!(&heard.unwrap().unwrap().to_be_bytes(), b"ab");
+        let received = tokio::time::timeout(Duration::from_secs(30), client.read_u16()).await;
+        assert_eq!(&received.unwrap().unwrap().to_be_bytes(), b"ab");
     }
 
     #[tokio::test]
-    async fn http1_is_not_held_back() {
+    async fn http1_writes_are_not_buffered() {
         let (mut server, mut client) = connect(b"GET /health HTTP/1.1\r\nHost: a\r\n", 100).await;
-        say(&mut server, b"a").await;
+        write_and_flush(&mut server, b"a").await;
         assert_eq!(client.read_u8().now_or_never().unwrap().unwrap(), b'a');
     }
 
     #[tokio::test]
-    async fn what_was_flushed_is_sent_though_reading_fails() {
-        let said = futures_util::stream::iter([Ok(PREFACE), Err(io::Error::other("too old"))]);
-        let stream = tokio::io::join(tokio_util::io::StreamReader::new(said), Vec::new());
-        let mut server = Coalesced::new(stream);
+    async fn flushed_data_is_sent_when_read_fails() {
+        let initial_bytes =
+            futures_util::stream::iter([Ok(PREFACE), Err(io::Error::other("too old"))]);
+        let stream = tokio::io::join(tokio_util::io::StreamReader::new(initial_bytes), Vec::new());
+        let mut server = CoalescingStream::new(stream);
         server.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
-        say(&mut server, b"a").await;
+        write_and_flush(&mut server, b"a").await;
         server.read_u8().await.unwrap_err();
         assert_eq!(server.stream.writer(), b"a");
     }
 
     proptest! {
         #[test]
-        fn all_comes_in_order_and_little_is_held_however_slowly_it_is_taken(
+        fn writes_stay_ordered_and_buffer_stays_bounded_with_slow_reader(
             lengths in prop::collection::vec(1..SMALL_BYTES_MAX + 1000, 0..30),
-            room in 100..50_000_usize,
+            capacity in 100..50_000_usize,
         ) {
             let writes: Vec<_> = (0_u8..).zip(lengths).map(|(byte, n)| vec![byte; n]).collect();
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-                let (mut server, mut client) = connect(PREFACE, room).await;
+                let (mut server, mut client) = connect(PREFACE, capacity).await;
                 let serve = async {
                     for bytes in &writes {
-                        say(&mut server, bytes).await;
-                        assert!(server.held.len() <= HELD_BYTES_MAX);
+                        write_and_flush(&mut server, bytes).await;
+                        assert!(server.buffer.len() <= BUFFER_BYTES_MAX);
                     }
                     server.shutdown().await
                 };
-                tokio::try_join!(serve, client.read_to_end(&mut heard)).unwrap();
+                tokio::try_join!(serve, client.read_to_end(&mut received)).unwrap();
             });
-            prop_assert!(heard == writes.concat());
+            prop_assert!(received == writes.concat());
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct ConnectRate {
     wait_max: Duration,
     /// The GCRA theoretical arrival time of each address. An entry in the past is equivalent to no
     /// entry.
-    over: Mutex<HashMap<IpAddr, Instant>>,
+    arrival_times: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl ConnectRate {
@@ -35,24 +35,24 @@ impl ConnectRate {
     pub fn new(per_second: NonZeroU32, burst: u32, waiting_max: u32) -> Self {
         let interval = Duration::from_secs(1) / per_second.get();
         let wait_max = WAIT_MAX.min(interval * waiting_max);
-        Self { interval, burst: interval * burst, wait_max, over: Mutex::default() }
+        Self { interval, burst: interval * burst, wait_max, arrival_times: Mutex::default() }
     }
 
     /// Records a connection from `address` at `now` and returns how long to delay it. Returns
     /// `None`, without counting the connection, if too many are already waiting.
-    pub fn book(&self, address: IpAddr, now: Instant) -> Option<Duration> {
-        let mut over = self.over.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = over.get(&address).copied();
+    pub fn reserve(&self, address: IpAddr, now: Instant) -> Option<Duration> {
+        let mut arrival_times = self.arrival_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = arrival_times.get(&address).copied();
         // Prune expired entries before the map would grow.
-        if known.is_none() && over.len() == over.capacity() {
-            over.retain(|_, at| *at > now);
+        if known.is_none() && arrival_times.len() == arrival_times.capacity() {
+            arrival_times.retain(|_, at| *at > now);
         }
         let at = known.map_or(now, |at| now.max(at)) + self.interval;
         let wait = at.duration_since(now).saturating_sub(self.burst);
         if wait > self.wait_max {
             return None;
         }
-        over.insert(address, at);
+        arrival_times.insert(address, at);
         Some(wait)
     }
 }
@@ -68,27 +68,27 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_comes_at_once_and_what_follows_in_its_time() {
-        let (rate, begun) = (ConnectRate::new(NonZeroU32::new(10).unwrap(), 3, 2), Instant::now());
-        let come = |address, after| rate.book(address, begun + after);
-        let waits: Vec<_> = (0..6).map(|_| come(address(1), Duration::ZERO)).collect();
+    fn burst_is_immediate_and_later_connections_are_delayed() {
+        let (rate, start) = (ConnectRate::new(NonZeroU32::new(10).unwrap(), 3, 2), Instant::now());
+        let connect = |address, after| rate.reserve(address, start + after);
+        let waits: Vec<_> = (0..6).map(|_| connect(address(1), Duration::ZERO)).collect();
         let ms = |ms: u32| Some(ms * MS);
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100), ms(200), None]);
-        assert_eq!(come(address(2), Duration::ZERO), ms(0), "other addresses are not delayed");
+        assert_eq!(connect(address(2), Duration::ZERO), ms(0), "other addresses are not delayed");
         // The rejected connection was not counted, so the six admitted ones are paid off after 600
         // ms and the full burst is available again.
-        assert_eq!(come(address(1), 100 * MS), ms(200));
-        let waits: Vec<_> = (0..4).map(|_| come(address(1), 600 * MS)).collect();
+        assert_eq!(connect(address(1), 100 * MS), ms(200));
+        let waits: Vec<_> = (0..4).map(|_| connect(address(1), 600 * MS)).collect();
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100)]);
     }
 
     #[test]
-    fn of_who_came_long_ago_nothing_is_kept() {
-        let (rate, begun) =
+    fn expired_addresses_are_pruned() {
+        let (rate, start) =
             (ConnectRate::new(NonZeroU32::new(1000).unwrap(), 1, 1), Instant::now());
         for number in 0..100_000 {
-            assert_eq!(rate.book(address(number), begun + number * MS), Some(Duration::ZERO));
+            assert_eq!(rate.reserve(address(number), start + number * MS), Some(Duration::ZERO));
         }
-        assert!(rate.over.lock().unwrap().capacity() < 100);
+        assert!(rate.arrival_times.lock().unwrap().capacity() < 100);
     }
 }

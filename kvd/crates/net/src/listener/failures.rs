@@ -12,7 +12,7 @@ const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
 /// the request.
 pub fn upload_timed_out(limit: Duration) -> Failure {
     let why = format!("the upload was still incomplete after {limit:?}");
-    let mut failure = errors::argument(UPLOAD_TIMED_OUT, why);
+    let mut failure = errors::invalid_argument(UPLOAD_TIMED_OUT, why);
     failure.advice = "retry over a faster connection, or send a smaller request".into();
     failure
 }
@@ -39,7 +39,7 @@ pub fn panicked() -> Failure {
 }
 
 /// Runs the work of a request, and turns a panic in it into [`panicked`].
-pub fn contain<T>(
+pub fn catch_panic<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> impl Future<Output = Result<T, Failure>> {
     panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
@@ -65,7 +65,7 @@ pub fn unknown_host(host: &str) -> Failure {
 }
 
 fn forbidden(what: &str, why: String, advice: &str) -> Failure {
-    let mut failure = errors::argument(what, why);
+    let mut failure = errors::invalid_argument(what, why);
     failure.code = ErrorCode::NotPermitted.into();
     failure.advice = advice.into();
     failure

@@ -15,88 +15,94 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// for. Lower concurrency also means smaller commit groups and lower throughput, so a lone
 /// connection is not limited, and a burst that it has already started can still delay the next
 /// connection.
-const AT_WORK_PER_PROCESSOR: usize = 4;
-const AT_WORK_MIN: usize = 8;
+const CONCURRENCY_PER_CPU: usize = 4;
+const CONCURRENCY_MIN: usize = 8;
 
 /// A connection counts as active for this long after its last request.
-const LATELY: Duration = Duration::from_secs(1);
+const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Maximum time that a request waits for a permit. This is long enough to process a burst in
 /// pieces, and short enough not to matter when earlier requests are waiting for a disk or a peer.
 /// With a wait of one second, three times as many admitted requests timed out under overload.
-const TURN_MAX: Duration = Duration::from_millis(20);
+const QUEUE_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// The fair-share state common to all connections of a node.
 pub struct FairShare {
-    at_work_max: usize,
-    lately: Duration,
-    joined: AtomicU64,
-    last: Mutex<Option<Last>>,
+    concurrency_max: usize,
+    activity_window: Duration,
+    next_id: AtomicU64,
+    last: Mutex<Option<LastRequest>>,
 }
 
 /// The connection and time of the most recent request, and the time of the most recent request from
 /// any other connection.
-struct Last {
-    who: u64,
+struct LastRequest {
+    connection_id: u64,
     at: Instant,
     others_at: Option<Instant>,
 }
 
 /// The concurrency permits of one connection.
-pub struct Share {
-    of: Arc<FairShare>,
-    who: u64,
-    free: Arc<Semaphore>,
+pub struct ConnectionShare {
+    shared: Arc<FairShare>,
+    connection_id: u64,
+    permits: Arc<Semaphore>,
 }
 
 impl FairShare {
     /// Creates the shared state, with a per-connection limit based on the number of CPUs.
     pub fn new() -> Arc<Self> {
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self::of(AT_WORK_MIN.max(AT_WORK_PER_PROCESSOR * processors), LATELY)
+        Self::with_limits(CONCURRENCY_MIN.max(CONCURRENCY_PER_CPU * processors), ACTIVITY_WINDOW)
     }
 
-    fn of(at_work_max: usize, lately: Duration) -> Arc<Self> {
-        Arc::new(Self { at_work_max, lately, joined: AtomicU64::new(0), last: Mutex::default() })
+    fn with_limits(concurrency_max: usize, activity_window: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            concurrency_max,
+            activity_window,
+            next_id: AtomicU64::new(0),
+            last: Mutex::default(),
+        })
     }
 
     /// Registers a new connection.
-    pub fn join(self: &Arc<Self>) -> Share {
-        let who = self.joined.fetch_add(1, Ordering::Relaxed);
-        let free = Arc::new(Semaphore::new(self.at_work_max));
-        Share { of: Arc::clone(self), who, free }
+    pub fn register(self: &Arc<Self>) -> ConnectionShare {
+        let connection_id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let free = Arc::new(Semaphore::new(self.concurrency_max));
+        ConnectionShare { shared: Arc::clone(self), connection_id, permits: free }
     }
 
     /// Records a request from `connection_id` at `now`, and returns whether no other connection has
     /// been active recently.
-    fn asks_alone(&self, who: u64, now: Instant) -> bool {
+    fn record_and_check_alone(&self, connection_id: u64, now: Instant) -> bool {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         // The most recent other connection is the one that was active just before this connection's
         // current run of requests.
         let others_at = match &*last {
-            Some(last) if last.who == who => last.others_at,
+            Some(last) if last.connection_id == connection_id => last.others_at,
             Some(last) => Some(last.at),
             None => None,
         };
-        *last = Some(Last { who, at: now, others_at });
-        others_at.is_none_or(|at| now.saturating_duration_since(at) > self.lately)
+        *last = Some(LastRequest { connection_id, at: now, others_at });
+        others_at.is_none_or(|at| now.saturating_duration_since(at) > self.activity_window)
     }
 }
 
-impl Share {
+impl ConnectionShare {
     /// Acquires a permit for one request. Returns `None` if the request may proceed without one,
     /// because its connection is the only active one or the wait timed out.
-    pub async fn next(&self) -> Option<OwnedSemaphorePermit> {
+    pub async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         // A lone connection still takes a permit if one is free, because another connection may
         // become active in the meantime.
-        let (asked, free) = (clock::now(), Arc::clone(&self.free).try_acquire_owned().ok());
-        if self.of.asks_alone(self.who, asked) || free.is_some() {
+        let (requested_at, free) =
+            (clock::now(), Arc::clone(&self.permits).try_acquire_owned().ok());
+        if self.shared.record_and_check_alone(self.connection_id, requested_at) || free.is_some() {
             return free;
         }
-        let turn = Arc::clone(&self.free).acquire_owned();
-        let turn = tokio::time::timeout(TURN_MAX, turn).await;
-        slow::waited(asked.elapsed());
-        turn.ok()?.ok()
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        let permit = tokio::time::timeout(QUEUE_WAIT_MAX, permit).await;
+        slow::record_queue_wait(requested_at.elapsed());
+        permit.ok()?.ok()
     }
 }
 
@@ -105,25 +111,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_has_its_turn_when_one_before_it_is_done_and_waits_no_longer_than_that_matters()
-     {
-        let company = FairShare::of(2, Duration::MAX);
-        let (turns, others) = (company.join(), company.join());
-        others.next().await;
-        let (first, second) = (turns.next().await.unwrap(), turns.next().await.unwrap());
+    async fn request_waits_for_a_permit_up_to_the_queue_wait_limit() {
+        let fair_share = FairShare::with_limits(2, Duration::MAX);
+        let (share, others) = (fair_share.register(), fair_share.register());
+        others.acquire().await;
+        let (first, second) = (share.acquire().await.unwrap(), share.acquire().await.unwrap());
         let began = clock::now();
-        assert!(turns.next().await.is_none() && began.elapsed() >= TURN_MAX);
-        let ((), third) = tokio::join!(async { drop(first) }, turns.next());
+        assert!(share.acquire().await.is_none() && began.elapsed() >= QUEUE_WAIT_MAX);
+        let ((), third) = tokio::join!(async { drop(first) }, share.acquire());
         assert!(third.is_some());
         drop((second, third));
-        assert_eq!(turns.free.available_permits(), 2, "a request that timed out waiting must not hold a permit");
+        assert_eq!(
+            share.permits.available_permits(),
+            2,
+            "a request that timed out waiting must not hold a permit"
+        );
     }
 
     #[test]
-    fn one_asks_alone_unless_another_has_lately() {
-        let (company, begun) = (FairShare::of(1, LATELY), Instant::now());
-        let is_alone =
-            |who, after_ms| company.asks_alone(who, begun + Duration::from_millis(after_ms));
+    fn connection_is_alone_unless_another_was_recently_active() {
+        let (fair_share, start) = (FairShare::with_limits(1, ACTIVITY_WINDOW), Instant::now());
+        let is_alone = |connection_id, after_ms| {
+            fair_share
+                .record_and_check_alone(connection_id, start + Duration::from_millis(after_ms))
+        };
         assert!(is_alone(1, 0) && is_alone(1, 10), "no other connection is active");
         assert!(!is_alone(2, 20) && !is_alone(2, 900), "connection 1 was active recently");
         assert!(!is_alone(1, 950), "connection 2 was active recently");

@@ -4,10 +4,10 @@
 //! that would exceed a limit is rejected immediately, and in-flight requests continue. Peer traffic
 //! is limited separately.
 
-use super::admission::Intake;
+use super::admission::AdmissionControl;
 use super::protocol::{ClientRequest, Protocol};
 use super::session::Session;
-use super::timeout::AnswerBy;
+use super::timeout::ResponseDeadline;
 use super::trace::Trace;
 use crate::errors::{self, Failure};
 use crate::stats::Stats;
@@ -27,48 +27,48 @@ use tower::{Layer, Service};
 /// extensions. A response that does not fit is replaced with an error, unless the request may have
 /// written data.
 #[derive(Clone, Copy, Debug)]
-pub struct AnswerBytes(pub usize);
+pub struct ResponseBytes(pub usize);
 
 /// The memory budget shared by all clients.
 pub struct ClientMemory {
     bytes_max: usize,
-    held: AtomicUsize,
-    of_address: Mutex<HashMap<IpAddr, usize>>,
+    used: AtomicUsize,
+    by_address: Mutex<HashMap<IpAddr, usize>>,
 }
 
 impl ClientMemory {
     /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, held: AtomicUsize::new(0), of_address: Mutex::default() })
+        Arc::new(Self { bytes_max, used: AtomicUsize::new(0), by_address: Mutex::default() })
     }
 
     /// Charges `bytes` to an address if they fit, or regardless of the limits if `overdraw` is set.
     fn charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
-        let mut of_address = self.of_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = self.held.load(Ordering::Relaxed);
-        let its = of_address.entry(address).or_default();
+        let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.used.load(Ordering::Relaxed);
+        let address_bytes = by_address.entry(address).or_default();
         // An address's first charge is exempt from the per-address limit, because request size is
         // limited separately.
-        let fits = *its == 0 || *its + bytes <= self.bytes_max / 2;
+        let fits = *address_bytes == 0 || *address_bytes + bytes <= self.bytes_max / 2;
         if !overdraw && (held + bytes > self.bytes_max || !fits) {
-            if *its == 0 {
-                of_address.remove(&address);
+            if *address_bytes == 0 {
+                by_address.remove(&address);
             }
             return false;
         }
-        *its += bytes;
-        self.held.store(held + bytes, Ordering::Relaxed);
+        *address_bytes += bytes;
+        self.used.store(held + bytes, Ordering::Relaxed);
         true
     }
 
-    fn give_back(&self, address: IpAddr, bytes: usize) {
-        let mut of_address = self.of_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = self.held.load(Ordering::Relaxed);
-        self.held.store(held.saturating_sub(bytes), Ordering::Relaxed);
-        if let Some(its) = of_address.get_mut(&address) {
-            *its = its.saturating_sub(bytes);
-            if *its == 0 {
-                of_address.remove(&address);
+    fn release(&self, address: IpAddr, bytes: usize) {
+        let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.used.load(Ordering::Relaxed);
+        self.used.store(held.saturating_sub(bytes), Ordering::Relaxed);
+        if let Some(address_bytes) = by_address.get_mut(&address) {
+            *address_bytes = address_bytes.saturating_sub(bytes);
+            if *address_bytes == 0 {
+                by_address.remove(&address);
             }
         }
     }
@@ -76,11 +76,11 @@ impl ClientMemory {
 
 /// The memory charged to one request, released on drop. It is stored in the request's extensions,
 /// so that a task that outlives the client connection can keep it.
-pub struct Lease {
+pub struct MemoryLease {
     memory: Arc<ClientMemory>,
     /// The statistics in which to count an out-of-memory rejection, or `None` if this is not a
     /// key-value request.
-    counts_at: Option<Arc<Stats>>,
+    failure_stats: Option<Arc<Stats>>,
     session: Arc<Session>,
     bytes: AtomicUsize,
     /// The part of `bytes` that is currently being received or sent.
@@ -89,16 +89,16 @@ pub struct Lease {
     is_write: AtomicBool,
 }
 
-impl Lease {
+impl MemoryLease {
     fn new(
         memory: &Arc<ClientMemory>,
         session: &Arc<Session>,
-        counts_at: Option<&Arc<Stats>>,
+        failure_stats: Option<&Arc<Stats>>,
     ) -> Arc<Self> {
-        session.begins();
+        session.begin_request();
         Arc::new(Self {
             memory: Arc::clone(memory),
-            counts_at: counts_at.cloned(),
+            failure_stats: failure_stats.cloned(),
             session: Arc::clone(session),
             bytes: AtomicUsize::new(0),
             in_transit: AtomicUsize::new(0),
@@ -113,11 +113,11 @@ impl Lease {
         self.is_write.store(true, Ordering::Relaxed);
     }
 
-    fn take(&self, bytes: usize) -> bool {
+    fn try_charge(&self, bytes: usize) -> bool {
         let overdraw = self.is_write.load(Ordering::Relaxed);
         let taken = bytes == 0 || self.memory.charge(self.session.ip(), bytes, overdraw);
         if taken {
-            self.session.holds(bytes);
+            self.session.add_pending_bytes(bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             self.in_transit.fetch_add(bytes, Ordering::Relaxed);
         }
@@ -125,9 +125,9 @@ impl Lease {
     }
 
     /// Counts and returns an overload error for a request that does not fit in the budget.
-    fn refuse(&self, why: &str) -> Failure {
+    fn reject(&self, why: &str) -> Failure {
         let refused = errors::overloaded(why);
-        if let Some(stats) = &self.counts_at {
+        if let Some(stats) = &self.failure_stats {
             stats.count_failure(&refused);
         }
         refused
@@ -135,26 +135,26 @@ impl Lease {
 
     /// Records that the transfer is complete, so that processing time is not mistaken for a stalled
     /// client.
-    fn has_arrived(&self) {
-        self.session.frees(self.in_transit.swap(0, Ordering::Relaxed));
+    fn finish_transfer(&self) {
+        self.session.remove_pending_bytes(self.in_transit.swap(0, Ordering::Relaxed));
     }
 }
 
-impl Lease {
+impl MemoryLease {
     /// Releases all memory charged so far.
-    fn give_back(&self) {
+    fn release(&self) {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
-        self.has_arrived();
+        self.finish_transfer();
         if bytes > 0 {
-            self.memory.give_back(self.session.ip(), bytes);
+            self.memory.release(self.session.ip(), bytes);
         }
     }
 }
 
-impl Drop for Lease {
+impl Drop for MemoryLease {
     fn drop(&mut self) {
-        self.give_back();
-        self.session.ends();
+        self.release();
+        self.session.end_request();
     }
 }
 
@@ -164,19 +164,19 @@ pub struct MemoryLayer {
     /// The memory budget.
     pub memory: Arc<ClientMemory>,
     /// Admission control, used to reject requests before their bodies are decoded.
-    pub intake: Arc<Intake>,
+    pub admission: Arc<AdmissionControl>,
     /// The statistics in which rejected requests are counted.
     pub stats: Arc<Stats>,
 }
 
 impl<S> Layer<S> for MemoryLayer {
-    type Service = Counted<S>;
+    type Service = MemoryService<S>;
 
-    fn layer(&self, inner: S) -> Counted<S> {
-        Counted {
+    fn layer(&self, inner: S) -> MemoryService<S> {
+        MemoryService {
             inner,
             memory: Arc::clone(&self.memory),
-            intake: Arc::clone(&self.intake),
+            admission: Arc::clone(&self.admission),
             stats: Arc::clone(&self.stats),
         }
     }
@@ -184,14 +184,14 @@ impl<S> Layer<S> for MemoryLayer {
 
 /// A service whose request and response bodies are charged to the client memory budget.
 #[derive(Clone)]
-pub struct Counted<S> {
+pub struct MemoryService<S> {
     inner: S,
     memory: Arc<ClientMemory>,
-    intake: Arc<Intake>,
+    admission: Arc<AdmissionControl>,
     stats: Arc<Stats>,
 }
 
-impl<S> Service<Request<Body>> for Counted<S>
+impl<S> Service<Request<Body>> for MemoryService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -208,67 +208,72 @@ where
         let Some(session) = request.extensions().get::<Arc<Session>>().cloned() else {
             return Box::pin(self.inner.call(request));
         };
-        let protocol = Protocol::of(&request);
+        let protocol = Protocol::from_request(&request);
         if protocol.is_from_peer(&request) {
             if !session.may_be_node() {
-                let refused = proto::error::status(&errors::no_node(&session.who()));
+                let refused =
+                    proto::error::status(&errors::node_certificate_required(&session.describe()));
                 return Box::pin(async move { Ok(refused.into_http()) });
             }
             return Box::pin(self.inner.call(request));
         }
         let client = protocol.client_request(&request);
         // Keep rejections cheap under overload: the request body is neither buffered nor decoded.
-        let ends = protocol.request_ends(&request);
+        let can_drain = protocol.can_drain_body(&request);
         if let Some(client) = client
-            && let Err(refused) = self.intake.has_place()
+            && let Err(refused) = self.admission.check_capacity()
         {
             self.stats.count_failure(&refused);
-            self.stats.refused.add();
+            self.stats.refused.increment();
             let is_read = client == ClientRequest::Read;
-            let refused = if is_read { errors::of_a_read(refused) } else { refused };
-            let held = Lease::new(&self.memory, &session, None);
+            let refused = if is_read { errors::into_read_failure(refused) } else { refused };
+            let held = MemoryLease::new(&self.memory, &session, None);
             return Box::pin(async move {
-                if ends {
+                if can_drain {
                     drain(request.into_body()).await;
                 }
                 drop(held);
-                Ok(protocol.refuse(&refused))
+                Ok(protocol.error_response(&refused))
             });
         }
-        let held = Lease::new(&self.memory, &session, client.map(|_| &self.stats));
-        let rest: Rest = Arc::default();
+        let held = MemoryLease::new(&self.memory, &session, client.map(|_| &self.stats));
+        let rest: UnreadBody = Arc::default();
         let mut counted = {
-            let (held, rest) = (Arc::clone(&held), ends.then(|| Arc::clone(&rest)));
-            request.map(|body| Body::new(HeldBody { body, held, counts: true, rest }))
+            let (held, rest) = (Arc::clone(&held), can_drain.then(|| Arc::clone(&rest)));
+            request.map(|body| Body::new(LeasedBody { body, lease: held, is_request: true, rest }))
         };
         counted.extensions_mut().insert(Arc::clone(&held));
-        if let Some(until) = AnswerBy::of(counted.headers()) {
+        if let Some(until) = ResponseDeadline::from_headers(counted.headers()) {
             counted.extensions_mut().insert(until);
         }
-        if let Some(trace) = Trace::of(counted.headers()) {
+        if let Some(trace) = Trace::from_headers(counted.headers()) {
             counted.extensions_mut().insert(trace);
         }
-        let answered = self.inner.call(counted);
+        let response_future = self.inner.call(counted);
         Box::pin(async move {
-            let answer = answered.await?;
-            held.give_back();
+            let response = response_future.await?;
+            held.release();
             let left = rest.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(left) = left {
                 drain(left).await;
             }
-            let bytes = answer.extensions().get::<AnswerBytes>().map_or(0, |bytes| bytes.0);
-            if !held.take(bytes) {
-                let refused = held.refuse("the client memory limit was reached because clients are reading responses \
-                     too slowly");
-                return Ok(protocol.refuse(&errors::of_a_read(refused)));
+            let bytes = response.extensions().get::<ResponseBytes>().map_or(0, |bytes| bytes.0);
+            if !held.try_charge(bytes) {
+                let refused = held.reject(
+                    "the client memory limit was reached because clients are reading responses \
+                     too slowly",
+                );
+                return Ok(protocol.error_response(&errors::into_read_failure(refused)));
             }
-            Ok(answer.map(|body| Body::new(HeldBody { body, held, counts: false, rest: None })))
+            Ok(response.map(|body| {
+                Body::new(LeasedBody { body, lease: held, is_request: false, rest: None })
+            }))
         })
     }
 }
 
 /// The part of a request body that was still unread when the response was produced.
-type Rest = Arc<Mutex<Option<Body>>>;
+type UnreadBody = Arc<Mutex<Option<Body>>>;
 
 /// Maximum bytes drained from a rejected request. This exceeds the size of any valid request.
 const DRAINED_MAX: usize = 64 * 1024 * 1024;
@@ -290,12 +295,12 @@ async fn next_frame(body: &mut Body) -> Option<Result<Frame<Bytes>, tonic::Statu
 }
 
 /// Outgoing bytes that keep their memory lease alive.
-struct KeptBytes {
+struct LeasedBytes {
     bytes: Bytes,
-    _held: Arc<Lease>,
+    _lease: Arc<MemoryLease>,
 }
 
-impl AsRef<[u8]> for KeptBytes {
+impl AsRef<[u8]> for LeasedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -306,15 +311,15 @@ const SMALL_BYTES: usize = 4096;
 
 /// A request body, which is charged as it arrives, or a response body, which was charged in
 /// advance. The memory is released when the body has been consumed or dropped.
-struct HeldBody {
+struct LeasedBody {
     body: Body,
-    held: Arc<Lease>,
-    counts: bool,
+    lease: Arc<MemoryLease>,
+    is_request: bool,
     /// Receives the body if it is dropped before being read to the end.
-    rest: Option<Rest>,
+    rest: Option<UnreadBody>,
 }
 
-impl HttpBody for HeldBody {
+impl HttpBody for LeasedBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -325,26 +330,26 @@ impl HttpBody for HeldBody {
         let this = self.get_mut();
         let frame = std::task::ready!(Pin::new(&mut this.body).poll_frame(context));
         let bytes = match &frame {
-            Some(Ok(frame)) if this.counts => frame.data_ref().map_or(0, Bytes::len),
+            Some(Ok(frame)) if this.is_request => frame.data_ref().map_or(0, Bytes::len),
             _ => 0,
         };
-        if !this.held.take(bytes) {
+        if !this.lease.try_charge(bytes) {
             let why = "the memory limit for client requests has been reached";
-            return Poll::Ready(Some(Err(proto::error::status(&this.held.refuse(why)))));
+            return Poll::Ready(Some(Err(proto::error::status(&this.lease.reject(why)))));
         }
-        if this.counts {
+        if this.is_request {
             if frame.is_none() || this.body.is_end_stream() {
-                this.held.has_arrived();
+                this.lease.finish_transfer();
             }
             return Poll::Ready(frame);
         }
         // The transport may buffer these bytes for a long time, so they stay charged until it drops
         // them.
-        let held = &this.held;
+        let held = &this.lease;
         Poll::Ready(frame.map(|frame| {
             let kept = |bytes| match bytes {
                 small if Bytes::len(&small) < SMALL_BYTES => small,
-                bytes => Bytes::from_owner(KeptBytes { bytes, _held: Arc::clone(held) }),
+                bytes => Bytes::from_owner(LeasedBytes { bytes, _lease: Arc::clone(held) }),
             };
             frame.map(|frame| frame.map_data(kept))
         }))
@@ -359,10 +364,10 @@ impl HttpBody for HeldBody {
     }
 }
 
-impl Drop for HeldBody {
+impl Drop for LeasedBody {
     fn drop(&mut self) {
-        if self.counts {
-            self.held.has_arrived();
+        if self.is_request {
+            self.lease.finish_transfer();
         }
         if let Some(rest) = self.rest.take().filter(|_| !self.body.is_end_stream()) {
             let body = std::mem::take(&mut self.body);
@@ -382,7 +387,7 @@ mod tests {
     /// A body of four-byte frames that counts how many have been read.
     struct Frames {
         left: usize,
-        heard: Arc<AtomicUsize>,
+        frames_read: Arc<AtomicUsize>,
     }
 
     impl HttpBody for Frames {
@@ -397,15 +402,15 @@ mod tests {
                 return Poll::Ready(None);
             }
             self.left -= 1;
-            self.heard.fetch_add(1, Ordering::Relaxed);
+            self.frames_read.fetch_add(1, Ordering::Relaxed);
             Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"four")))))
         }
     }
 
     #[tokio::test]
-    async fn a_request_that_is_refused_in_the_middle_is_heard_to_its_end() {
-        let (memory, intake, stats) = (ClientMemory::new(10), Arc::default(), Arc::default());
-        let layer = MemoryLayer { memory, intake, stats };
+    async fn request_rejected_midway_is_drained() {
+        let (memory, admission, stats) = (ClientMemory::new(10), Arc::default(), Arc::default());
+        let layer = MemoryLayer { memory, admission, stats };
         // Like a unary handler, this responds with the error from reading the body.
         let mut service = layer.layer(service_fn(|request: Request<Body>| async move {
             let mut body = request.into_body();
@@ -419,33 +424,33 @@ mod tests {
         }));
         let from = "127.0.0.1:2".parse().unwrap();
         let age = Duration::from_secs(60);
-        let session = Session::new(from, false, None, age, FairShare::new().join()).unwrap();
+        let session = Session::new(from, false, None, age, FairShare::new().register()).unwrap();
         for (frames, is_refused) in [(1, false), (1000, true), (1, false)] {
-            let heard = Arc::new(AtomicUsize::new(0));
-            let body = Body::new(Frames { left: frames, heard: Arc::clone(&heard) });
+            let frames_read = Arc::new(AtomicUsize::new(0));
+            let body = Body::new(Frames { left: frames, frames_read: Arc::clone(&frames_read) });
             let mut request = Request::post("/kvd.v1.Kv/Put").body(body).unwrap();
             request.extensions_mut().insert(Arc::clone(&session));
-            let answer = service.call(request).await.unwrap();
-            assert_eq!(answer.headers().contains_key("grpc-status"), is_refused);
-            assert_eq!(heard.load(Ordering::Relaxed), frames);
+            let response = service.call(request).await.unwrap();
+            assert_eq!(response.headers().contains_key("grpc-status"), is_refused);
+            assert_eq!(frames_read.load(Ordering::Relaxed), frames);
         }
     }
 
     #[test]
-    fn no_address_has_more_than_half_and_all_have_no_more_than_there_is() {
+    fn per_address_and_total_limits_are_enforced() {
         let memory = ClientMemory::new(100);
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
         assert!(memory.charge(a, 30, false) && memory.charge(a, 20, false));
         assert!(!memory.charge(a, 1, false), "one address may use at most half of the budget");
         assert!(memory.charge(b, 50, false));
         assert!(!memory.charge(c, 1, false), "the budget is exhausted");
-        memory.give_back(a, 50);
+        memory.release(a, 50);
         assert!(memory.charge(c, 50, false));
-        memory.give_back(c, 50);
+        memory.release(c, 50);
         assert!(memory.charge(a, 50, false), "released memory is available again");
-        memory.give_back(a, 50);
-        memory.give_back(b, 50);
+        memory.release(a, 50);
+        memory.release(b, 50);
         assert!(memory.charge(a, 80, false), "a single request may exceed the per-address limit");
-        assert_eq!(memory.of_address.lock().unwrap().len(), 1);
+        assert_eq!(memory.by_address.lock().unwrap().len(), 1);
     }
 }

@@ -36,13 +36,13 @@ pub mod timeout;
 pub mod trace;
 
 use crate::tls::Tls;
-use coalesce::Coalesced;
+use coalesce::CoalescingStream;
 use connect_rate::ConnectRate;
 use fair_share::FairShare;
 use kvd_runtime::clock;
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
-use session::{Guarded, LinkCaller, Session, Unread};
+use session::{GuardedStream, InboundLink, ProtocolDetection, Session};
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -94,10 +94,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const NOT_TRUSTED: &str = "its certificate is no longer trusted";
 
 /// Minimum interval between log lines for the same address and rejection reason.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of distinct log lines tracked for throttling.
-const LOGGED_MAX: usize = 256;
+const THROTTLED_LINES_MAX: usize = 256;
 
 /// Limits on the number, rate and lifetime of connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,43 +114,43 @@ pub struct Limits {
 }
 
 /// Identifies the IP addresses of cluster members, as far as they are known.
-pub trait Members: Send + Sync + 'static {
+pub trait MemberLookup: Send + Sync + 'static {
     /// Returns whether `address` belongs to a cluster member.
-    fn has(&self, address: IpAddr) -> bool;
+    fn is_member(&self, address: IpAddr) -> bool;
 }
 
 /// The queues of accepted connections.
-pub struct Entrants {
+pub struct AcceptedConnections {
     /// Connections from nodes, identified by certificate or, without TLS, by address.
     pub nodes: mpsc::Receiver<io::Result<Incoming>>,
     /// Connections from clients.
     pub clients: mpsc::Receiver<io::Result<Incoming>>,
     /// Connections from either queue that opened with the link greeting instead of HTTP.
-    pub links: mpsc::Receiver<LinkCaller<Stream>>,
+    pub links: mpsc::Receiver<InboundLink<Stream>>,
 }
 
 /// The sending ends of the [`AcceptedConnections`] queues.
 #[derive(Clone)]
-struct Rooms {
+struct AcceptSenders {
     nodes: mpsc::Sender<io::Result<Incoming>>,
     clients: mpsc::Sender<io::Result<Incoming>>,
-    links: mpsc::Sender<LinkCaller<Stream>>,
+    links: mpsc::Sender<InboundLink<Stream>>,
 }
 
 /// A node's listener, which accepts connections and enforces the connection limits.
-pub struct Door {
+pub struct Listener {
     tls: Option<Arc<Tls>>,
     limits: Limits,
-    members: Arc<dyn Members>,
+    members: Arc<dyn MemberLookup>,
     shares: Arc<FairShare>,
     client_handshakes: Arc<Semaphore>,
     node_handshakes: Arc<Semaphore>,
     clients: Arc<Semaphore>,
-    handshakes_of: Tally,
+    handshakes_by_address: AddressCounts,
     connect_rate: ConnectRate,
     waiting: Arc<Semaphore>,
-    clients_of: Tally,
-    nodes_of: Tally,
+    clients_by_address: AddressCounts,
+    nodes_by_address: AddressCounts,
     sessions: Mutex<Vec<Weak<Session>>>,
     log: Arc<ThrottledLog>,
 }
@@ -159,11 +159,11 @@ pub struct Door {
 pub type Stream = Either<TcpStream, tokio_rustls::server::TlsStream<TcpStream>>;
 
 /// An accepted connection.
-pub type Incoming = Coalesced<Guarded<Stream>>;
+pub type Incoming = CoalescingStream<GuardedStream<Stream>>;
 
-impl Door {
+impl Listener {
     /// Creates a listener that does not accept connections until [`Listener::start`] is called.
-    pub fn new(tls: Option<Arc<Tls>>, limits: Limits, members: Arc<dyn Members>) -> Arc<Self> {
+    pub fn new(tls: Option<Arc<Tls>>, limits: Limits, members: Arc<dyn MemberLookup>) -> Arc<Self> {
         Arc::new(Self {
             tls,
             limits,
@@ -172,15 +172,15 @@ impl Door {
             client_handshakes: Arc::new(Semaphore::new(CLIENT_HANDSHAKES_MAX)),
             node_handshakes: Arc::new(Semaphore::new(NODE_HANDSHAKES_MAX)),
             clients: Arc::new(Semaphore::new(limits.connections)),
-            handshakes_of: Tally::default(),
+            handshakes_by_address: AddressCounts::default(),
             connect_rate: ConnectRate::new(
                 limits.connects_per_second,
                 limits.connections_per_address as u32,
                 WAITING_PER_ADDRESS_MAX,
             ),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            clients_of: Tally::default(),
-            nodes_of: Tally::default(),
+            clients_by_address: AddressCounts::default(),
+            nodes_by_address: AddressCounts::default(),
             sessions: Mutex::default(),
             log: Arc::default(),
         })
@@ -188,48 +188,52 @@ impl Door {
 
     /// Starts accepting connections from `listener`. Client connections are handled on
     /// `client_threads`. The accept loop ends when both the node and client receivers are dropped.
-    pub fn open(self: &Arc<Self>, listener: TcpListener, client_threads: Handle) -> Entrants {
+    pub fn start(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        client_threads: Handle,
+    ) -> AcceptedConnections {
         let (nodes, nodes_in) = mpsc::channel(ACCEPTED_MAX);
         let (clients, clients_in) = mpsc::channel(ACCEPTED_MAX);
         let (links, links_in) = mpsc::channel(ACCEPTED_MAX);
         if let Some(tls) = &self.tls {
             tokio::spawn(Arc::clone(self).watch_certificates(tls.reloads()));
         }
-        let (door, rooms) = (Arc::clone(self), Rooms { nodes, clients, links });
+        let (this, senders) = (Arc::clone(self), AcceptSenders { nodes, clients, links });
         tokio::spawn(async move {
             let all_gone = async {
-                rooms.nodes.closed().await;
-                rooms.clients.closed().await;
+                senders.nodes.closed().await;
+                senders.clients.closed().await;
             };
             tokio::select! {
-                () = door.accept(listener, &rooms, &client_threads) => {}
+                () = this.accept(listener, &senders, &client_threads) => {}
                 () = all_gone => {}
             }
         });
-        Entrants { nodes: nodes_in, clients: clients_in, links: links_in }
+        AcceptedConnections { nodes: nodes_in, clients: clients_in, links: links_in }
     }
 
     /// Closes connections that are no longer trusted after each certificate reload.
     async fn watch_certificates(self: Arc<Self>, mut reloads: watch::Receiver<u64>) {
         while reloads.changed().await.is_ok() {
-            self.end_untrusted();
+            self.close_untrusted();
         }
     }
 
-    fn end_untrusted(&self) {
+    fn close_untrusted(&self) {
         let Some(tls) = &self.tls else { return };
-        let now = tls.now();
+        let now = tls.current();
         // Copy the list so that new connections do not wait for the lock during verification.
         let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         for session in sessions.iter().filter(|session| !now.still_trusts(session.chain())) {
-            session.end(NOT_TRUSTED);
+            session.close(NOT_TRUSTED);
         }
     }
 
     async fn accept(
         self: &Arc<Self>,
         listener: TcpListener,
-        rooms: &Rooms,
+        senders: &AcceptSenders,
         client_threads: &Handle,
     ) {
         loop {
@@ -242,77 +246,80 @@ impl Door {
                 }
             };
             let address = from.ip().to_canonical();
-            let is_member = self.members.has(address);
+            let is_member = self.members.is_member(address);
             // Member addresses are exempt from the rate limit, so clients on the same host cannot
             // delay peer links.
             let wait = match is_member {
                 true => Some(Duration::ZERO),
-                false => self.connect_rate.book(address, clock::now()),
+                false => self.connect_rate.reserve(address, clock::now()),
             };
             let Some(wait) = wait else {
-                let often = self.limits.connects_per_second;
-                let why = format!("rejected: more than {often} new connections per second");
+                let rate = self.limits.connects_per_second;
+                let why = format!("rejected: more than {rate} new connections per second");
                 self.log.warn(&address.to_string(), &why);
                 continue;
             };
-            let comes = match wait.is_zero() {
-                true => self.enter(address, is_member).map(Comes::In),
-                false => self.may_wait().map(Comes::Later),
+            let arrival = match wait.is_zero() {
+                true => self.reserve_slot(address, is_member).map(Arrival::Admitted),
+                false => self.reserve_waiting_slot().map(Arrival::Delayed),
             };
-            let comes = match comes {
-                Ok(comes) => comes,
+            let arrival = match arrival {
+                Ok(arrival) => arrival,
                 Err(why) => {
                     self.log.warn(&address.to_string(), &why);
                     continue;
                 }
             };
-            let (door, rooms) = (Arc::clone(self), rooms.clone());
-            let [of_nodes, of_clients] = [Handle::current(), client_threads.clone()];
-            let threads = if is_member { of_nodes.clone() } else { of_clients.clone() };
+            let (this, senders) = (Arc::clone(self), senders.clone());
+            let [node_runtime, client_runtime] = [Handle::current(), client_threads.clone()];
+            let threads = if is_member { node_runtime.clone() } else { client_runtime.clone() };
             let Ok(stream) = stream.into_std() else { continue };
             threads.spawn(async move {
-                let entered = match comes {
-                    Comes::Later(place) => {
-                        let often = door.limits.connects_per_second;
-                        let why = format!("delayed: more than {often} new connections per second");
-                        door.log.warn(&address.to_string(), &why);
+                let reservation = match arrival {
+                    Arrival::Delayed(slot) => {
+                        let rate = this.limits.connects_per_second;
+                        let why = format!("delayed: more than {rate} new connections per second");
+                        this.log.warn(&address.to_string(), &why);
                         tokio::time::sleep(wait).await;
-                        drop(place);
-                        door.enter(address, is_member)
+                        drop(slot);
+                        this.reserve_slot(address, is_member)
                     }
-                    Comes::In(entered) => Ok(entered),
+                    Arrival::Admitted(reservation) => Ok(reservation),
                 };
-                let entered = match entered {
-                    Ok(entered) => entered,
-                    Err(why) => return door.log.warn(&address.to_string(), &why),
+                let reservation = match reservation {
+                    Ok(reservation) => reservation,
+                    Err(why) => return this.log.warn(&address.to_string(), &why),
                 };
-                let taken = door.take(stream, from, (is_member, entered));
-                let taken = tokio::time::timeout(HANDSHAKE_MAX, taken);
-                let taken = taken.await.unwrap_or_else(|_| {
-                    Err(format!("rejected: TLS handshake timed out after {} s", HANDSHAKE_MAX.as_secs()))
+                let established = this.establish(stream, from, (is_member, reservation));
+                let established = tokio::time::timeout(HANDSHAKE_MAX, established);
+                let established = established.await.unwrap_or_else(|_| {
+                    Err(format!(
+                        "rejected: TLS handshake timed out after {} s",
+                        HANDSHAKE_MAX.as_secs()
+                    ))
                 });
-                let taken = match taken {
-                    Ok(taken) => taken,
-                    Err(why) => return door.log.warn(&address.to_string(), &why),
+                let established = match established {
+                    Ok(established) => established,
+                    Err(why) => return this.log.warn(&address.to_string(), &why),
                 };
-                let (room, threads) = match taken.is_node {
-                    true => (rooms.nodes, of_nodes),
-                    false => (rooms.clients, of_clients),
+                let (sender, threads) = match established.is_node {
+                    true => (senders.nodes, node_runtime),
+                    false => (senders.clients, client_runtime),
                 };
-                let moves = taken.is_node != is_member;
+                let moves = established.is_node != is_member;
                 // Create the connection's timers on the runtime that will serve it.
-                let links = rooms.links;
-                let goes_in = async move {
-                    match door.guarded(taken, links, moves) {
-                        Ok(incoming) => drop(room.send(Ok(incoming)).await), // fails only during shutdown
+                let links = senders.links;
+                let hand_off = async move {
+                    match this.prepare_for_serving(established, links, moves) {
+                        Ok(incoming) => drop(sender.send(Ok(incoming)).await), // fails only during shutdown
                         Err(error) => {
-                            door.log.warn(&address.to_string(), &format!("lost: {error}"));
+                            this.log.warn(&address.to_string(), &format!("lost: {error}"));
                         }
                     }
                 };
                 match moves {
-                    true => drop(threads.spawn(goes_in)),
-                    false => goes_in.await,
+                    true => drop(threads.spawn(hand_off)),
+                    false => hand_off.await,
                 }
             });
         }
@@ -320,41 +327,52 @@ impl Door {
 
     /// Reserves a handshake slot for a new connection, or returns the reason for rejecting it. A
     /// plaintext connection has no handshake to stall, so it gets its connection slot immediately.
-    fn enter(self: &Arc<Self>, address: IpAddr, is_member: bool) -> Result<Entered, String> {
+    fn reserve_slot(
+        self: &Arc<Self>,
+        address: IpAddr,
+        is_member: bool,
+    ) -> Result<Reservation, String> {
         match self.tls {
-            Some(_) => Ok(Entered::Handshake(self.handshake(address, is_member)?)),
-            None => self.place(address, is_member).map(Entered::Placed),
+            Some(_) => Ok(Reservation::Handshake(self.reserve_handshake_slot(address, is_member)?)),
+            None => self.reserve_connection_slot(address, is_member).map(Reservation::Connection),
         }
     }
 
     /// Reserves a TLS handshake slot, or returns the reason why none is available.
-    fn handshake(&self, address: IpAddr, is_member: bool) -> Result<Handshake, &'static str> {
-        let (places, most) = match is_member {
+    fn reserve_handshake_slot(
+        &self,
+        address: IpAddr,
+        is_member: bool,
+    ) -> Result<HandshakeSlot, &'static str> {
+        let (slots, limit) = match is_member {
             true => (&self.node_handshakes, NODE_HANDSHAKES_MAX),
             false => (&self.client_handshakes, HANDSHAKES_PER_ADDRESS_MAX),
         };
-        let permit = Arc::clone(places).try_acquire_owned();
+        let permit = Arc::clone(slots).try_acquire_owned();
         let permit = permit.map_err(|_| "rejected: too many concurrent TLS handshakes")?;
-        let counted = self.handshakes_of.one_more(address, most);
-        let counted = counted.ok_or("rejected: too many concurrent TLS handshakes from this address")?;
-        Ok(Handshake { _permit: permit, _counted: counted })
+        let counted = self.handshakes_by_address.try_increment(address, limit);
+        let counted =
+            counted.ok_or("rejected: too many concurrent TLS handshakes from this address")?;
+        Ok(HandshakeSlot { _permit: permit, _counted: counted })
     }
 
     /// Reserves a slot for a connection that the rate limit delays, or returns the reason why none
     /// is available.
-    fn may_wait(&self) -> Result<OwnedSemaphorePermit, String> {
-        let place = Arc::clone(&self.waiting).try_acquire_owned();
-        place.map_err(|_| "rejected: too many connections are already delayed by the connection rate limit".into())
+    fn reserve_waiting_slot(&self) -> Result<OwnedSemaphorePermit, String> {
+        let slot = Arc::clone(&self.waiting).try_acquire_owned();
+        slot.map_err(|_| {
+            "rejected: too many connections are already delayed by the connection rate limit".into()
+        })
     }
 
     /// Completes the TLS handshake, if any, and reserves a connection slot. Returns the reason on
     /// failure.
-    async fn take(
+    async fn establish(
         self: &Arc<Self>,
         stream: std::net::TcpStream,
         from: SocketAddr,
-        (is_member, entered): (bool, Entered),
-    ) -> Result<Taken, String> {
+        (is_member, reservation): (bool, Reservation),
+    ) -> Result<EstablishedConnection, String> {
         let stream = TcpStream::from_std(stream).map_err(|error| error.to_string())?;
         // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous
         // one.
@@ -362,62 +380,68 @@ impl Door {
         let (stream, chain) = match &self.tls {
             None => (Either::Left(stream), None),
             Some(tls) => {
-                let secured = secure(stream, tls).await?;
-                let chain = secured.get_ref().1.peer_certificates();
+                let tls_stream = accept_tls(stream, tls).await?;
+                let chain = tls_stream.get_ref().1.peer_certificates();
                 let chain =
                     chain.map(|chain| chain.iter().map(|it| it.clone().into_owned()).collect());
-                (Either::Right(secured), chain)
+                (Either::Right(tls_stream), chain)
             }
         };
         let chain: Option<Vec<CertificateDer<'static>>> = chain;
-        let shows_node = match &self.tls {
-            Some(tls) => tls.now().is_node(chain.as_deref().unwrap_or_default()),
+        let has_node_certificate = match &self.tls {
+            Some(tls) => tls.current().is_node(chain.as_deref().unwrap_or_default()),
             None => true,
         };
-        let session = Session::new(from, shows_node, chain, self.limits.age, self.shares.join());
+        let session = Session::new(
+            from,
+            has_node_certificate,
+            chain,
+            self.limits.age,
+            self.shares.register(),
+        );
         let session = session.map_err(|error| error.to_string())?;
-        let is_node = if self.tls.is_some() { shows_node } else { is_member };
-        let place = match entered {
-            Entered::Placed(place) => place,
-            Entered::Handshake(over) => {
-                drop(over);
-                self.place(from.ip().to_canonical(), is_node)?
+        let is_node = if self.tls.is_some() { has_node_certificate } else { is_member };
+        let slot = match reservation {
+            Reservation::Connection(slot) => slot,
+            Reservation::Handshake(handshake_slot) => {
+                drop(handshake_slot);
+                self.reserve_connection_slot(from.ip().to_canonical(), is_node)?
             }
         };
-        self.remember(&session);
+        self.track_session(&session);
         // The certificates may have been reloaded since the handshake began, and a resumed TLS
         // session does not present its certificate again.
-        if self.tls.as_ref().is_some_and(|tls| !tls.now().still_trusts(session.chain())) {
+        if self.tls.as_ref().is_some_and(|tls| !tls.current().still_trusts(session.chain())) {
             return Err(format!("rejected: {NOT_TRUSTED}"));
         }
-        Ok(Taken { stream, session, place, is_node })
+        Ok(EstablishedConnection { stream, session, slot, is_node })
     }
 
     /// Wraps an established connection for serving on the current runtime. `moves` indicates that
     /// its handshake ran on the other runtime.
-    fn guarded(
+    fn prepare_for_serving(
         &self,
-        taken: Taken,
-        links: mpsc::Sender<LinkCaller<Stream>>,
+        established: EstablishedConnection,
+        links: mpsc::Sender<InboundLink<Stream>>,
         moves: bool,
     ) -> io::Result<Incoming> {
-        let Taken { mut stream, session, place, .. } = taken;
+        let EstablishedConnection { mut stream, session, slot: place, .. } = established;
         if moves {
             let tcp = match &mut stream {
                 Either::Left(tcp) => tcp,
-                Either::Right(secured) => secured.get_mut().0,
+                Either::Right(tls_stream) => tls_stream.get_mut().0,
             };
             // Register the socket with this runtime. Otherwise the other runtime would have to wake
             // this one for every I/O event.
             let same = std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?);
             *tcp = TcpStream::from_std(same)?;
         }
-        let in_the_clear = self.tls.is_none().then(|| Arc::clone(&self.log));
-        let unread = Unread { in_the_clear, links };
-        Ok(Coalesced::new(Guarded::new(stream, unread, session, Box::new(place))))
+        let plaintext_log = self.tls.is_none().then(|| Arc::clone(&self.log));
+        let unread = ProtocolDetection { plaintext_log, links };
+        Ok(CoalescingStream::new(GuardedStream::new(stream, unread, session, Box::new(place))))
     }
 
-    fn remember(&self, session: &Arc<Session>) {
+    fn track_session(&self, session: &Arc<Session>) {
         let mut sessions = lock(&self.sessions);
         // Prune closed sessions only when the vector would otherwise grow.
         if sessions.len() == sessions.capacity() {
@@ -429,25 +453,29 @@ impl Door {
     /// Reserves a connection slot. A node authenticated by certificate needs none, because the
     /// number of members bounds those connections. Without TLS, connections from a member's address
     /// are counted separately from client connections.
-    fn place(self: &Arc<Self>, address: IpAddr, is_node: bool) -> Result<Option<Place>, String> {
+    fn reserve_connection_slot(
+        self: &Arc<Self>,
+        address: IpAddr,
+        is_node: bool,
+    ) -> Result<Option<ConnectionSlot>, String> {
         if is_node && self.tls.is_some() {
             return Ok(None);
         }
         let permit = match is_node {
             true => None,
             false => Some(Arc::clone(&self.clients).try_acquire_owned().map_err(|_| {
-                let most = self.limits.connections;
-                format!("rejected: the limit of {most} client connections has been reached")
+                let limit = self.limits.connections;
+                format!("rejected: the limit of {limit} client connections has been reached")
             })?),
         };
-        let (tally, most) = match (is_node, self.limits.connections_per_address) {
-            (true, most) => (&self.nodes_of, most + LINKS_PER_ADDRESS_MAX),
-            (false, most) => (&self.clients_of, most),
+        let (tally, limit) = match (is_node, self.limits.connections_per_address) {
+            (true, limit) => (&self.nodes_by_address, limit + LINKS_PER_ADDRESS_MAX),
+            (false, limit) => (&self.clients_by_address, limit),
         };
-        match tally.one_more(address, most) {
-            Some(counted) => Ok(Some(Place { _permit: permit, _counted: counted })),
+        match tally.try_increment(address, limit) {
+            Some(counted) => Ok(Some(ConnectionSlot { _permit: permit, _counted: counted })),
             None => Err(format!(
-                "rejected: the limit of {most} connections per address has been reached"
+                "rejected: the limit of {limit} connections per address has been reached"
             )),
         }
     }
@@ -462,73 +490,73 @@ impl ThrottledLog {
         let mut logged = lock(&self.0);
         let line = format!("{who} {what}");
         let now = clock::now();
-        logged.retain(|_, at| at.elapsed() < TELL_EVERY);
-        if logged.len() < LOGGED_MAX && logged.insert(line, now).is_none() {
+        logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
+        if logged.len() < THROTTLED_LINES_MAX && logged.insert(line, now).is_none() {
             tracing::warn!("connection from {who} {what}");
         }
     }
 }
 
 /// A connection that has completed its handshake.
-struct Taken {
+struct EstablishedConnection {
     stream: Stream,
     session: Arc<Session>,
-    place: Option<Place>,
+    slot: Option<ConnectionSlot>,
     is_node: bool,
 }
 
 /// The reservation given to a newly arrived connection.
-enum Comes {
-    In(Entered),
+enum Arrival {
+    Admitted(Reservation),
     /// The connection is delayed by the rate limit and holds a waiting slot.
-    Later(OwnedSemaphorePermit),
+    Delayed(OwnedSemaphorePermit),
 }
 
 /// The slot held by a connection that has passed the rate limit.
-enum Entered {
-    Handshake(Handshake),
-    Placed(Option<Place>),
+enum Reservation {
+    Handshake(HandshakeSlot),
+    Connection(Option<ConnectionSlot>),
 }
 
 /// A slot for one TLS handshake, released on drop.
-struct Handshake {
+struct HandshakeSlot {
     _permit: OwnedSemaphorePermit,
-    _counted: Counted,
+    _counted: AddressCountGuard,
 }
 
 /// A slot for one connection, released on drop.
-struct Place {
+struct ConnectionSlot {
     _permit: Option<OwnedSemaphorePermit>,
-    _counted: Counted,
+    _counted: AddressCountGuard,
 }
 
 /// Counts connections or handshakes per IP address.
 #[derive(Clone, Default)]
-struct Tally(Arc<Mutex<HashMap<IpAddr, usize>>>);
+struct AddressCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
 /// A guard that decrements an address's count on drop.
-struct Counted {
-    tally: Tally,
+struct AddressCountGuard {
+    counts: AddressCounts,
     address: IpAddr,
 }
 
-impl Tally {
+impl AddressCounts {
     /// Increments the count for `address`, unless it has already reached `limit`.
-    fn one_more(&self, address: IpAddr, most: usize) -> Option<Counted> {
+    fn try_increment(&self, address: IpAddr, limit: usize) -> Option<AddressCountGuard> {
         let mut counts = lock(&self.0);
         let count = counts.entry(address).or_default();
         // With a nonzero limit, this early return never leaves a zero count in the map.
-        if *count >= most {
+        if *count >= limit {
             return None;
         }
         *count += 1;
-        Some(Counted { tally: self.clone(), address })
+        Some(AddressCountGuard { counts: self.clone(), address })
     }
 }
 
-impl Drop for Counted {
+impl Drop for AddressCountGuard {
     fn drop(&mut self) {
-        let mut counts = lock(&self.tally.0);
+        let mut counts = lock(&self.counts.0);
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -539,7 +567,7 @@ impl Drop for Counted {
 }
 
 /// Performs the TLS handshake with the current certificates.
-async fn secure(
+async fn accept_tls(
     mut stream: TcpStream,
     tls: &Tls,
 ) -> Result<tokio_rustls::server::TlsStream<TcpStream>, String> {
@@ -548,13 +576,13 @@ async fn secure(
     match stream.peek(&mut first).await {
         Ok(0) => return Err("closed before sending any data".into()),
         Ok(_) if first[0] != HANDSHAKE => {
-            send_away(&mut stream).await;
+            reject_plaintext(&mut stream).await;
             return Err("rejected: the client does not use TLS, which this port requires".into());
         }
         Ok(_) => {}
         Err(error) => return Err(format!("lost: {error}")),
     }
-    let acceptor = TlsAcceptor::from(Arc::clone(&tls.now().server));
+    let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
     acceptor
         .accept(stream)
         .await
@@ -563,19 +591,19 @@ async fn secure(
 
 /// Tells a plaintext client, in its own HTTP version, that this port requires TLS. `kvctl` matches
 /// on the text "speaks TLS".
-async fn send_away(stream: &mut TcpStream) {
-    const WORDS: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
-    let mut said = [0; PREFACE.len()];
-    let read = stream.read(&mut said).await.unwrap_or(0);
-    let answer = match PREFACE.starts_with(&said[..read]) {
-        true => sending_away(WORDS),
+async fn reject_plaintext(stream: &mut TcpStream) {
+    const MESSAGE: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
+    let mut received = [0; PREFACE.len()];
+    let read = stream.read(&mut received).await.unwrap_or(0);
+    let response = match PREFACE.starts_with(&received[..read]) {
+        true => sending_away(MESSAGE),
         false => format!(
-            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\nthis port {WORDS}\n",
-            WORDS.len() + 11
+            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\nthis port {MESSAGE}\n",
+            MESSAGE.len() + 11
         )
         .into_bytes(),
     };
-    let _ = stream.write_all(&answer).await; // the client may have disconnected
+    let _ = stream.write_all(&response).await; // the client may have disconnected
     let _ = stream.shutdown().await;
     // Drain a bounded amount of input. Closing a socket with unread data resets the connection,
     // which would discard the response.

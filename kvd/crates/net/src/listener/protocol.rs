@@ -44,7 +44,7 @@ impl Protocol {
     /// type all say so. The content type alone proves nothing, because an HTTP client may store a
     /// value of any type. The path alone is not enough either: a web page can post to it, but
     /// cannot send this type without a preflight.
-    pub fn of<B>(request: &Request<B>) -> Self {
+    pub fn from_request<B>(request: &Request<B>) -> Self {
         let is_grpc = request.method() == Method::POST
             && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc_content_type)
             && is_grpc_path(request.uri().path());
@@ -80,7 +80,7 @@ impl Protocol {
 
     /// Returns whether the request body can be drained regardless of the response, because it is a
     /// single message and does not wait for `100 Continue`.
-    pub fn request_ends<B>(self, request: &Request<B>) -> bool {
+    pub fn can_drain_body<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => request.uri().path().starts_with("/kvd.v1."),
             Self::Http => !request.headers().contains_key(EXPECT),
@@ -88,10 +88,10 @@ impl Protocol {
     }
 
     /// Builds the response for a failed request in this protocol.
-    pub fn refuse(self, failure: &Failure) -> Response<Body> {
+    pub fn error_response(self, failure: &Failure) -> Response<Body> {
         match self {
             Self::Grpc => proto::error::status(failure).into_http(),
-            Self::Http => refuse_http(failure),
+            Self::Http => http_error_response(failure),
         }
     }
 }
@@ -108,15 +108,15 @@ fn is_grpc_content_type(content_type: &HeaderValue) -> bool {
     matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-fn refuse_http(failure: &Failure) -> Response<Body> {
+fn http_error_response(failure: &Failure) -> Response<Body> {
     let status = if failures::is_upload_timeout(failure) { 408 } else { http_status(failure) };
-    let mut answer = json_answer(status, &to_json(failure));
+    let mut answer = json_response(status, &to_json(failure));
     let headers = answer.headers_mut();
     if status == 429 || status == 503 {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     if !failure.request_id.is_empty() {
-        for (name, text) in repeats(failure) {
+        for (name, text) in retry_headers(failure) {
             if let Ok(value) = text.parse() {
                 headers.insert(name, value);
             }
@@ -126,7 +126,7 @@ fn refuse_http(failure: &Failure) -> Response<Body> {
 }
 
 /// Builds a response that contains a newline-terminated JSON document.
-pub fn json_answer(status: u16, document: &Value) -> Response<Body> {
+pub fn json_response(status: u16, document: &Value) -> Response<Body> {
     let mut answer = Response::new(Body::new(format!("{document}\n")));
     *answer.status_mut() =
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -137,7 +137,7 @@ pub fn json_answer(status: u16, document: &Value) -> Response<Body> {
 }
 
 /// Returns the headers to send when retrying a write whose outcome is unknown.
-fn repeats(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
+fn retry_headers(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
     let id = proto::format::hex(&failure.request_id);
     [(CONTEXT, context::to_text(&failure.context)), (REQUEST_ID, id)]
 }
@@ -171,26 +171,26 @@ pub fn to_json(failure: &ErrorDetail) -> Value {
         add("needed", json!(failure.needed));
     }
     if !failure.replicas.is_empty() {
-        add("replicas", failure.replicas.iter().map(replica).collect());
+        add("replicas", failure.replicas.iter().map(replica_to_json).collect());
     }
-    if let Some(there) = &failure.current {
-        match str::from_utf8(&there.value) {
-            _ if there.value.len() as u64 != there.size => {} // the value was too large to include
+    if let Some(current) = &failure.current {
+        match str::from_utf8(&current.value) {
+            _ if current.value.len() as u64 != current.size => {} // the value was too large to include
             Ok(text) => add("value", json!(text)),
-            Err(_) => add("value_b64", json!(STANDARD.encode(&there.value))),
+            Err(_) => add("value_b64", json!(STANDARD.encode(&current.value))),
         }
-        add("context", json!(context::to_text(&there.context)));
-        add("revision", json!(there.revision.to_string()));
+        add("context", json!(context::to_text(&current.context)));
+        add("revision", json!(current.revision.to_string()));
     }
     if !failure.request_id.is_empty() {
-        let [(_, context), (_, id)] = repeats(failure);
+        let [(_, context), (_, id)] = retry_headers(failure);
         add("context", json!(context));
         add("request_id", json!(id));
     }
     error
 }
 
-fn replica(answer: &ReplicaAnswer) -> Value {
+fn replica_to_json(answer: &ReplicaAnswer) -> Value {
     let verdict = answer.verdict().as_str_name().to_lowercase();
     json!({ "node": answer.node, "verdict": verdict, "error": answer.error })
 }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_request_is_shows_in_its_head() {
+    fn requests_are_classified_by_method_path_and_content_type() {
         use ClientRequest::{Read, Write};
         let grpc = "application/grpc+proto";
         for (method, path, kind, protocol, client) in [
@@ -222,16 +222,16 @@ mod tests {
             ("GET", "/healthz", "", Protocol::Http, None),
         ] {
             let request = request(method, path, kind);
-            assert_eq!(Protocol::of(&request), protocol, "{path}");
+            assert_eq!(Protocol::from_request(&request), protocol, "{path}");
             assert_eq!(protocol.client_request(&request), client, "{path}");
         }
     }
 
     #[test]
-    fn a_write_in_doubt_says_how_to_repeat_it() {
-        let mut failure = crate::errors::in_doubt(crate::errors::overloaded("why"));
-        failure = crate::errors::to_be_repeated(failure, vec![1].into(), vec![0xab; 16].into());
-        let answer = Protocol::Http.refuse(&failure);
+    fn write_with_unknown_outcome_includes_retry_headers() {
+        let mut failure = crate::errors::mark_outcome_unknown(crate::errors::overloaded("why"));
+        failure = crate::errors::with_retry_info(failure, vec![1].into(), vec![0xab; 16].into());
+        let answer = Protocol::Http.error_response(&failure);
         assert_eq!(answer.status(), 504);
         assert_eq!(answer.headers()[CONTEXT], "kvc1.AQ");
         assert_eq!(answer.headers()[REQUEST_ID], "ab".repeat(16));

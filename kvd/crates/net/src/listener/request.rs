@@ -21,7 +21,7 @@ use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
 /// Time limit from a request's headers to its response's headers. Longer than any request deadline.
-const ANSWER_MAX: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A service that responds to every request.
 pub trait Handler:
@@ -48,10 +48,11 @@ pub(super) async fn handle(
     browsers: Arc<BrowserPolicy>,
     request: Request<Body>,
 ) -> Response<Body> {
-    let protocol = Protocol::of(&request);
+    let protocol = Protocol::from_request(&request);
     let is_read = protocol.is_read(&request);
-    let refuse =
-        |failure| protocol.refuse(&if is_read { errors::of_a_read(failure) } else { failure });
+    let refuse = |failure| {
+        protocol.error_response(&if is_read { errors::into_read_failure(failure) } else { failure })
+    };
     let is_head = request.method() == Method::HEAD;
     let mut response = match browsers.check(&request) {
         Ok(sender) => {
@@ -84,7 +85,8 @@ async fn with_time_limit(
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let started = clock::now();
-    let limit = grpc_timeout(request.headers()).map_or(ANSWER_MAX, |it| it.min(ANSWER_MAX));
+    let limit =
+        grpc_timeout(request.headers()).map_or(RESPONSE_TIMEOUT, |it| it.min(RESPONSE_TIMEOUT));
     let deadline = started + limit;
     let request = match protocol {
         Protocol::Grpc => request,
@@ -99,9 +101,9 @@ async fn with_time_limit(
         // A handler that is still waiting for the body now fails on its own and knows that it
         // stored nothing. Any other handler is bounded by its own deadline, and its response is
         // more precise than "unknown".
-        Protocol::Http => timeout_at((started + ANSWER_MAX).into(), response)
+        Protocol::Http => timeout_at((started + RESPONSE_TIMEOUT).into(), response)
             .await
-            .unwrap_or_else(|_| Err(failures::timed_out(ANSWER_MAX))),
+            .unwrap_or_else(|_| Err(failures::timed_out(RESPONSE_TIMEOUT))),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Per-connection state for clients and peers: the remote identity, the memory charged to the
 //! connection, and the timeouts that close it.
 
-use super::fair_share::Share;
+use super::fair_share::ConnectionShare;
 use super::{LINK_GREETING, ThrottledLog};
 use kvd_runtime::clock;
 use proto::dial::{PREFACE, sending_away};
@@ -35,14 +35,14 @@ const NO_HEAD: u64 = u64::MAX;
 /// A connection with pending request or response data is closed if it transfers less than
 /// [`PROGRESS_BYTES_MIN`] within this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
-const PACE_BYTES: u64 = 64 * 1024;
+const PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 
 /// Time that in-flight requests get to finish after a connection reaches its maximum age. The grace
 /// period never exceeds that age.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a connection's timeouts.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Length of the HTTP/2 preface in bytes.
 const PREFACE_BYTES: u64 = 24;
@@ -59,9 +59,9 @@ pub struct Session {
     age_max: Duration,
     /// The number of in-flight requests, including those whose response bodies are still being
     /// sent.
-    open: AtomicU32,
+    in_flight: AtomicU32,
     /// The bytes charged for requests and responses that are being transferred.
-    held: AtomicUsize,
+    pending_bytes: AtomicUsize,
     /// Milliseconds after `opened` at which a request last began or ended.
     active_ms: AtomicU64,
     /// Milliseconds after `opened` at which an incomplete HTTP/1.1 request head began to arrive.
@@ -72,10 +72,10 @@ pub struct Session {
     read: AtomicU64,
     written: AtomicU64,
     /// The reason for closing the connection, if a close has been requested.
-    ended: Mutex<Option<&'static str>>,
+    close_reason: Mutex<Option<&'static str>>,
     /// Whether the connection is a peer link. Links have their own health checks and limits.
     is_link: AtomicBool,
-    share: Share,
+    share: ConnectionShare,
 }
 
 struct Identity {
@@ -91,7 +91,7 @@ impl Session {
         is_node: bool,
         chain: Option<Vec<CertificateDer<'static>>>,
         age_max: Duration,
-        share: Share,
+        share: ConnectionShare,
     ) -> io::Result<Arc<Self>> {
         let identity = match chain {
             Some(chain) if !chain.is_empty() => {
@@ -106,14 +106,14 @@ impl Session {
             is_node,
             opened: clock::now(),
             age_max,
-            open: AtomicU32::new(0),
-            held: AtomicUsize::new(0),
+            in_flight: AtomicU32::new(0),
+            pending_bytes: AtomicUsize::new(0),
             active_ms: AtomicU64::new(0),
             head_started_ms: AtomicU64::new(NO_HEAD),
             is_http1: AtomicBool::new(false),
             read: AtomicU64::new(0),
             written: AtomicU64::new(0),
-            ended: Mutex::new(None),
+            close_reason: Mutex::new(None),
             is_link: AtomicBool::new(false),
             share,
         }))
@@ -136,7 +136,7 @@ impl Session {
     }
 
     /// Describes the remote side for messages, by certificate name and address.
-    pub fn who(&self) -> String {
+    pub fn describe(&self) -> String {
         match self.name() {
             Some(name) => format!("{name} ({})", self.from),
             None => self.from.to_string(),
@@ -150,23 +150,23 @@ impl Session {
 
     /// Marks the connection as a peer link, which exempts it from the idle, header and stall
     /// timeouts.
-    pub fn carries_link(&self) {
+    pub fn mark_as_link(&self) {
         self.is_link.store(true, Ordering::Relaxed);
     }
 
     /// Acquires a fair-share permit for one request. Returns `None` if the request may proceed
     /// without one.
-    pub async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        self.share.next().await
+    pub async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.share.acquire().await
     }
 
     /// Requests that the connection be closed, which happens within a second.
-    pub fn end(&self, why: &'static str) {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
+    pub fn close(&self, why: &'static str) {
+        self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
     }
 
     /// Records bytes read from the connection. On HTTP/1.1, bytes between requests start a request head.
-    fn received(&self, bytes: &[u8]) {
+    fn record_received(&self, bytes: &[u8]) {
         let offset = self.read.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         if offset < PREFACE_BYTES
             && PREFACE[offset as usize..].iter().zip(bytes).any(|(expected, it)| expected != it)
@@ -175,7 +175,7 @@ impl Session {
         }
         if !bytes.is_empty()
             && self.is_http1.load(Ordering::Relaxed)
-            && self.open.load(Ordering::Relaxed) == 0
+            && self.in_flight.load(Ordering::Relaxed) == 0
         {
             let now_ms = self.opened.elapsed().as_millis() as u64;
             self.head_started_ms.fetch_min(now_ms, Ordering::Relaxed);
@@ -185,41 +185,41 @@ impl Session {
     /// Records that the headers of a request are complete.
     pub(super) fn head_received(&self) {
         self.head_started_ms.store(NO_HEAD, Ordering::Relaxed);
-        self.is_active();
+        self.record_activity();
     }
 
-    pub(super) fn begins(&self) {
-        self.open.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn begin_request(&self) {
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
         // hyper may read the start of the body before the handler first runs, and that is no new head.
         self.head_started_ms.store(NO_HEAD, Ordering::Relaxed);
     }
 
-    pub(super) fn ends(&self) {
-        self.open.fetch_sub(1, Ordering::Relaxed);
-        self.is_active();
+    pub(super) fn end_request(&self) {
+        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.record_activity();
     }
 
-    pub(super) fn holds(&self, bytes: usize) {
-        self.held.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn add_pending_bytes(&self, bytes: usize) {
+        self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn frees(&self, bytes: usize) {
-        self.held.fetch_sub(bytes, Ordering::Relaxed);
+    pub(super) fn remove_pending_bytes(&self, bytes: usize) {
+        self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn is_active(&self) {
+    fn record_activity(&self) {
         let since = self.opened.elapsed().as_millis() as u64;
         self.active_ms.store(since, Ordering::Relaxed);
     }
 
-    fn moved(&self) -> u64 {
+    fn bytes_transferred(&self) -> u64 {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
 
     /// Returns the reason for closing the connection now, if there is one. `progress` tracks when
     /// the connection last transferred enough data.
-    fn judge(&self, pace: &mut Pace) -> Option<&'static str> {
-        if let Some(why) = *self.ended.lock().unwrap_or_else(PoisonError::into_inner) {
+    fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
+        if let Some(why) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
             return Some(why);
         }
         let age = self.opened.elapsed();
@@ -237,124 +237,148 @@ impl Session {
             return Some("timed out waiting for request headers");
         }
         let active = Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
-        if self.open.load(Ordering::Relaxed) == 0 && age.saturating_sub(active) > IDLE_MAX {
+        if self.in_flight.load(Ordering::Relaxed) == 0 && age.saturating_sub(active) > IDLE_MAX {
             return Some("idle timeout exceeded");
         }
-        let moved = self.moved();
-        if self.held.load(Ordering::Relaxed) == 0 || moved >= pace.moved + PACE_BYTES {
-            *pace = Pace { moved, at: clock::now() };
+        let transferred = self.bytes_transferred();
+        if self.pending_bytes.load(Ordering::Relaxed) == 0
+            || transferred >= progress.bytes + PROGRESS_BYTES_MIN
+        {
+            *progress = TransferProgress { bytes: transferred, at: clock::now() };
         }
-        (pace.at.elapsed() > STALL_MAX).then_some("the client is transferring data too slowly")
+        (progress.at.elapsed() > STALL_MAX).then_some("the client is transferring data too slowly")
     }
 }
 
-struct Pace {
-    moved: u64,
+struct TransferProgress {
+    bytes: u64,
     at: Instant,
 }
 
 /// A stream wrapper that enforces the session's timeouts by returning an I/O error.
-pub struct Guarded<S> {
+pub struct GuardedStream<S> {
     /// The underlying stream, or `None` after it was handed over to the peer link server.
     stream: Option<S>,
     session: Arc<Session>,
-    look: Pin<Box<Sleep>>,
-    pace: Pace,
+    check_timer: Pin<Box<Sleep>>,
+    progress: TransferProgress,
     /// The state for protocol detection, present until the first byte has been read.
-    unread: Option<Unread<S>>,
+    detection: Option<ProtocolDetection<S>>,
     /// Whether the client attempted TLS on a plaintext port and was rejected.
-    sent_away: bool,
+    is_rejected: bool,
     /// The connection slot, which is released when this stream is dropped.
-    place: Box<dyn Send>,
+    slot: Box<dyn Send>,
 }
 
 /// The destinations for connections whose first byte shows that they are not HTTP.
-pub struct Unread<S> {
+pub struct ProtocolDetection<S> {
     /// The log for rejected TLS attempts. Set only if the port does not use TLS.
-    pub in_the_clear: Option<Arc<ThrottledLog>>,
+    pub plaintext_log: Option<Arc<ThrottledLog>>,
     /// The queue of the peer link server.
-    pub links: mpsc::Sender<LinkCaller<S>>,
+    pub links: mpsc::Sender<InboundLink<S>>,
 }
 
 /// An inbound connection from a node that is opening a peer link.
-pub struct LinkCaller<S> {
+pub struct InboundLink<S> {
     /// The stream that carries the link.
-    pub stream: Guarded<S>,
+    pub stream: GuardedStream<S>,
     /// The bytes already read from the connection.
-    pub heard: Vec<u8>,
+    pub initial_bytes: Vec<u8>,
     /// The session that identifies the remote node.
     pub session: Arc<Session>,
 }
 
-impl<S> Guarded<S> {
+impl<S> GuardedStream<S> {
     /// Wraps `stream` to enforce the timeouts of `session`. `slot` is dropped together with the
     /// stream.
-    pub fn new(stream: S, unread: Unread<S>, session: Arc<Session>, place: Box<dyn Send>) -> Self {
-        Self::of(stream, Some(unread), session, place)
+    pub fn new(
+        stream: S,
+        detection: ProtocolDetection<S>,
+        session: Arc<Session>,
+        slot: Box<dyn Send>,
+    ) -> Self {
+        Self::from_parts(stream, Some(detection), session, slot)
     }
 
-    fn of(
+    fn from_parts(
         stream: S,
-        unread: Option<Unread<S>>,
+        detection: Option<ProtocolDetection<S>>,
         session: Arc<Session>,
-        place: Box<dyn Send>,
+        slot: Box<dyn Send>,
     ) -> Self {
-        let pace = Pace { moved: 0, at: clock::now() };
-        let look = Box::pin(sleep(LOOK_EVERY));
-        Self { stream: Some(stream), session, look, pace, unread, sent_away: false, place }
+        let progress = TransferProgress { bytes: 0, at: clock::now() };
+        let check_timer = Box::pin(sleep(CHECK_INTERVAL));
+        Self {
+            stream: Some(stream),
+            session,
+            check_timer,
+            progress,
+            detection,
+            is_rejected: false,
+            slot,
+        }
     }
 
     /// Inspects the first bytes, and hands off a peer link or rejects an unexpected TLS handshake.
     /// Returns `true` if the connection is not HTTP, in which case the HTTP server sees it as
     /// closed.
-    fn is_elsewhere(&mut self, unread: Unread<S>, heard: &[u8]) -> bool {
+    fn divert_non_http(&mut self, detection: ProtocolDetection<S>, received: &[u8]) -> bool {
         const HANDSHAKE: u8 = 22;
-        if heard[0] == LINK_GREETING[0] {
+        if received[0] == LINK_GREETING[0] {
             let Some(stream) = self.stream.take() else { return true };
-            let place = std::mem::replace(&mut self.place, Box::new(()));
+            let slot = std::mem::replace(&mut self.slot, Box::new(()));
             let session = Arc::clone(&self.session);
-            let stream = Self::of(stream, None, Arc::clone(&session), place);
+            let stream = Self::from_parts(stream, None, Arc::clone(&session), slot);
             // If the queue is full or closed, the connection is dropped and the peer sees it close.
-            let _ = unread.links.try_send(LinkCaller { stream, heard: heard.to_vec(), session });
+            let _ = detection.links.try_send(InboundLink {
+                stream,
+                initial_bytes: received.to_vec(),
+                session,
+            });
             return true;
         }
-        let Some(log) = unread.in_the_clear.filter(|_| heard[0] == HANDSHAKE) else { return false };
+        let Some(log) = detection.plaintext_log.filter(|_| received[0] == HANDSHAKE) else {
+            return false;
+        };
         let from = self.session.ip().to_string();
         log.warn(&from, "rejected: the client uses TLS, but this port does not");
-        self.sent_away = true;
+        self.is_rejected = true;
         true
     }
 
     /// Checks the session's timeouts. Called whenever I/O is pending, so that the task is woken for
     /// the next check.
-    fn look(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        while self.look.as_mut().poll(context).is_ready() {
-            if let Some(why) = self.session.judge(&mut self.pace) {
-                tracing::debug!(from = %self.session.who(), why, "closing connection");
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while self.check_timer.as_mut().poll(context).is_ready() {
+            if let Some(why) = self.session.check_timeouts(&mut self.progress) {
+                tracing::debug!(from = %self.session.describe(), why, "closing connection");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, why));
             }
-            self.look.set(sleep(LOOK_EVERY));
+            self.check_timer.set(sleep(CHECK_INTERVAL));
         }
         Ok(())
     }
 
-    fn or_look<T>(
+    fn check_if_pending<T>(
         &mut self,
         context: &mut Context<'_>,
         outcome: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if outcome.is_pending() {
-            self.look(context)?;
+            self.poll_timeouts(context)?;
         }
         outcome
     }
 }
 
-fn handed_over() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the connection was handed over to the peer link server")
+fn handed_over_error() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::BrokenPipe,
+        "the connection was handed over to the peer link server",
+    )
 }
 
-impl<S> Connected for Guarded<S> {
+impl<S> Connected for GuardedStream<S> {
     type ConnectInfo = Arc<Session>;
 
     fn connect_info(&self) -> Arc<Session> {
@@ -362,65 +386,67 @@ impl<S> Connected for Guarded<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> GuardedStream<S> {
     /// Replies in plaintext that this port does not use TLS, which makes the client's handshake
     /// fail.
-    fn send_away(&mut self, context: &mut Context<'_>) {
-        let words = sending_away("does not use TLS: connect over http");
+    fn reject_tls(&mut self, context: &mut Context<'_>) {
+        let reply = sending_away("does not use TLS: connect over http");
         if let Some(stream) = &mut self.stream {
-            let _ = Pin::new(stream).poll_write(context, &words); // the first write always fits in the socket buffer
+            let _ = Pin::new(stream).poll_write(context, &reply); // the first write always fits in the socket buffer
         }
-        self.session.end("the client uses TLS, but this port does not");
+        self.session.close("the client uses TLS, but this port does not");
     }
 
     /// Discards input from a rejected client until it disconnects. Closing a socket with unread
     /// data would reset the connection and discard the reply.
-    fn hear_out(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn drain_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut bytes = [0; 1024];
         loop {
-            let mut heard = ReadBuf::new(&mut bytes);
+            let mut received = ReadBuf::new(&mut bytes);
             let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
-            match Pin::new(stream).poll_read(context, &mut heard) {
-                Poll::Ready(Ok(())) if !heard.filled().is_empty() => {}
-                Poll::Ready(_) => return Poll::Ready(Err(io::Error::other("the connection was rejected"))),
-                Poll::Pending => return self.or_look(context, Poll::Pending),
+            match Pin::new(stream).poll_read(context, &mut received) {
+                Poll::Ready(Ok(())) if !received.filled().is_empty() => {}
+                Poll::Ready(_) => {
+                    return Poll::Ready(Err(io::Error::other("the connection was rejected")));
+                }
+                Poll::Pending => return self.check_if_pending(context, Poll::Pending),
             }
         }
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Guarded<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.sent_away {
-            return this.hear_out(context);
+        if this.is_rejected {
+            return this.drain_input(context);
         }
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let before = into.filled().len();
         let outcome = Pin::new(stream).poll_read(context, into);
-        let heard = &into.filled()[before..];
-        this.session.received(heard);
-        if !heard.is_empty()
-            && let Some(unread) = this.unread.take()
-            && this.is_elsewhere(unread, heard)
+        let received = &into.filled()[before..];
+        this.session.record_received(received);
+        if !received.is_empty()
+            && let Some(detection) = this.detection.take()
+            && this.divert_non_http(detection, received)
         {
             into.set_filled(before);
-            if !this.sent_away {
+            if !this.is_rejected {
                 return Poll::Ready(Ok(()));
             }
-            this.send_away(context);
-            return this.hear_out(context);
+            this.reject_tls(context);
+            return this.drain_input(context);
         }
-        this.or_look(context, outcome)
+        this.check_if_pending(context, outcome)
     }
 }
 
-impl<S: AsyncWrite + Unpin> Guarded<S> {
-    fn wrote(
+impl<S: AsyncWrite + Unpin> GuardedStream<S> {
+    fn record_written(
         &mut self,
         context: &mut Context<'_>,
         outcome: Poll<io::Result<usize>>,
@@ -428,20 +454,20 @@ impl<S: AsyncWrite + Unpin> Guarded<S> {
         if let Poll::Ready(Ok(written)) = &outcome {
             self.session.written.fetch_add(*written as u64, Ordering::Relaxed);
         }
-        self.or_look(context, outcome)
+        self.check_if_pending(context, outcome)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let Some(stream) = &mut this.stream else { return Poll::Ready(Err(handed_over())) };
+        let Some(stream) = &mut this.stream else { return Poll::Ready(Err(handed_over_error())) };
         let outcome = Pin::new(stream).poll_write(context, bytes);
-        this.wrote(context, outcome)
+        this.record_written(context, outcome)
     }
 
     fn poll_write_vectored(
@@ -450,9 +476,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let Some(stream) = &mut this.stream else { return Poll::Ready(Err(handed_over())) };
+        let Some(stream) = &mut this.stream else { return Poll::Ready(Err(handed_over_error())) };
         let outcome = Pin::new(stream).poll_write_vectored(context, slices);
-        this.wrote(context, outcome)
+        this.record_written(context, outcome)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -463,14 +489,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
         let this = self.get_mut();
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let outcome = Pin::new(stream).poll_flush(context);
-        this.or_look(context, outcome)
+        this.check_if_pending(context, outcome)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let outcome = Pin::new(stream).poll_shutdown(context);
-        this.or_look(context, outcome)
+        this.check_if_pending(context, outcome)
     }
 }
 
@@ -483,23 +509,23 @@ mod tests {
     async fn only_http1_bytes_between_requests_start_the_header_timeout() {
         let new = || {
             let from = "127.0.0.1:2".parse().unwrap();
-            Session::new(from, false, None, IDLE_MAX, FairShare::new().join()).unwrap()
+            Session::new(from, false, None, IDLE_MAX, FairShare::new().register()).unwrap()
         };
         let is_timed = |it: &Session| it.head_started_ms.load(Ordering::Relaxed) != NO_HEAD;
         let http2 = new();
-        PREFACE.chunks(5).chain([&b"frames"[..]]).for_each(|bytes| http2.received(bytes));
+        PREFACE.chunks(5).chain([&b"frames"[..]]).for_each(|bytes| http2.record_received(bytes));
         assert!(!is_timed(&http2));
 
         let http1 = new();
-        http1.received(b"PUT /");
+        http1.record_received(b"PUT /");
         assert!(is_timed(&http1));
         http1.head_received();
-        http1.received(b"body before the handler runs");
-        http1.begins();
-        http1.received(b"more body");
-        http1.ends();
+        http1.record_received(b"body before the handler runs");
+        http1.begin_request();
+        http1.record_received(b"more body");
+        http1.end_request();
         assert!(!is_timed(&http1));
-        http1.received(b"G");
+        http1.record_received(b"G");
         assert!(is_timed(&http1));
     }
 }

@@ -2,7 +2,7 @@
 //! work that this node does for requests coordinated by its peers.
 
 use super::trace::Trace;
-use crate::errors::{Failure, key_text};
+use crate::errors::{Failure, format_key};
 use kvd_runtime::clock;
 use proto::error::code_name;
 use proto::v1::replica_answer::Verdict;
@@ -17,17 +17,17 @@ const LINES_PER_SECOND: u32 = 10;
 
 tokio::task_local! {
     /// The time that the current request has spent queued.
-    static TURN: Cell<Duration>;
+    static QUEUE_WAIT: Cell<Duration>;
 }
 
 /// Adds `time` to the queue wait of the current request.
-pub(super) fn waited(time: Duration) {
-    let _ = TURN.try_with(|turn| turn.set(turn.get() + time)); // ignored outside a tracked request
+pub(super) fn record_queue_wait(time: Duration) {
+    let _ = QUEUE_WAIT.try_with(|turn| turn.set(turn.get() + time)); // ignored outside a tracked request
 }
 
 /// The description of a client request in the slow request log.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct RequestSummary {
     /// The operation name, such as `get` or `put`.
     pub verb: &'static str,
     /// The name of the keyspace.
@@ -37,13 +37,13 @@ pub struct Asked {
 }
 
 /// The replicas that took part in a request, and the name of its coordinator.
-pub type Parts<'a> = (&'a [ReplicaAnswer], &'a str);
+pub type Participants<'a> = (&'a [ReplicaAnswer], &'a str);
 
 /// A description of work that this node does for a request received by another node.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct PeerCallSummary {
     /// The kind of work.
-    pub task: Task,
+    pub kind: PeerCallKind,
     /// The ID of the keyspace.
     pub keyspace: u64,
     /// The first key of the call, or empty if it has none.
@@ -56,7 +56,7 @@ pub struct Part {
 
 /// The kind of work that a peer requests from this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Task {
+pub enum PeerCallKind {
     /// Reading local copies of keys.
     Read,
     /// Storing copies of keys.
@@ -73,9 +73,9 @@ pub enum Task {
     Coordinate,
 }
 
-impl Task {
+impl PeerCallKind {
     /// Returns the log name of this kind of work, and a label for where its time is spent.
-    fn words(self) -> (&'static str, &'static str) {
+    fn labels(self) -> (&'static str, &'static str) {
         match self {
             Self::Read => ("read", "local disk"),
             Self::Write => ("write", "local disk"),
@@ -90,63 +90,63 @@ impl Task {
 
 /// The slow request log.
 #[derive(Debug, Default)]
-pub struct SlowRequests {
+pub struct SlowRequestLog {
     /// The duration above which a request is logged, in milliseconds. Zero disables the log.
-    after_ms: AtomicU32,
-    lines: Mutex<Lines>,
+    threshold_ms: AtomicU32,
+    lines: Mutex<LogWindow>,
 }
 
 /// Rate-limiting state for the current one-second window.
 #[derive(Debug, Default)]
-struct Lines {
+struct LogWindow {
     since: Option<Instant>,
-    told: u32,
-    left_out: u64,
+    logged: u32,
+    suppressed: u64,
 }
 
-impl SlowRequests {
+impl SlowRequestLog {
     /// Sets the duration above which requests are logged. Zero disables the log.
-    pub fn tell_after(&self, after_ms: u32) {
-        self.after_ms.store(after_ms, Ordering::Relaxed);
+    pub fn set_threshold(&self, after_ms: u32) {
+        self.threshold_ms.store(after_ms, Ordering::Relaxed);
     }
 
     /// Returns whether a request that started at `began` would be logged if it ended now. Its reply
     /// must then include the per-replica results.
     pub fn is_slow(&self, began: Instant) -> bool {
-        self.is_long(began.elapsed())
+        self.exceeds_threshold(began.elapsed())
     }
 
-    fn is_long(&self, took: Duration) -> bool {
-        let after_ms = self.after_ms.load(Ordering::Relaxed);
+    fn exceeds_threshold(&self, took: Duration) -> bool {
+        let after_ms = self.threshold_ms.load(Ordering::Relaxed);
         after_ms > 0 && took.as_millis() > after_ms.into()
     }
 
     /// Records the end of a peer's call, and logs the call if it was slow. `began` is when the call
     /// left the queue. `outcome` is `None` if it timed out. `names` returns the names of the
     /// calling node and the keyspace.
-    pub fn part_ended(
+    pub fn record_peer_call(
         &self,
-        part: &Part,
+        part: &PeerCallSummary,
         began: Instant,
         outcome: Option<Result<(), ErrorCode>>,
         names: impl Fn() -> (String, String),
     ) {
         let now = clock::now();
         let took = now.duration_since(part.since);
-        let (task, place) = part.task.words();
+        let (task, place) = part.kind.labels();
         let failed = outcome.and_then(Result::err).map(code_name);
         let why = if outcome.is_none() { Some("timeout") } else { failed };
-        Trace::has_ended(task, || names().1, took, why);
-        if self.is_long(took)
-            && let Some(left_out) = self.one_more(now)
+        Trace::end_span(task, || names().1, took, why);
+        if self.exceeds_threshold(took)
+            && let Some(left_out) = self.try_log(now)
         {
             let (caller, keyspace) = names();
             let went = match outcome {
-                Some(_) => format!("{place} {}", ms(now.duration_since(began))),
+                Some(_) => format!("{place} {}", format_ms(now.duration_since(began))),
                 None => format!("no response from {place}"),
             };
-            let turn = ms(began.duration_since(part.since));
-            let key = (!part.key.is_empty()).then(|| key_text(&part.key));
+            let turn = format_ms(began.duration_since(part.since));
+            let key = (!part.key.is_empty()).then(|| format_key(&part.key));
             let keys = (part.keys > 1).then_some(part.keys);
             let took_ms = took.as_millis() as u64;
             tracing::warn!(
@@ -163,32 +163,32 @@ impl SlowRequests {
 
     /// Runs a client request and logs it if it was slow. `parts` extracts the replicas and
     /// coordinator from the reply, and `own_name` returns this node's name.
-    pub async fn watch<T>(
+    pub async fn track<T>(
         &self,
-        asked: Asked,
+        summary: RequestSummary,
         own_name: impl Fn() -> String,
         work: impl Future<Output = Result<T, Failure>>,
-        parts: impl Fn(&T) -> Parts<'_>,
+        parts: impl Fn(&T) -> Participants<'_>,
     ) -> Result<T, Failure> {
         let began = clock::now();
         let work = async {
             let outcome = work.await;
-            (outcome, TURN.with(Cell::get))
+            (outcome, QUEUE_WAIT.with(Cell::get))
         };
-        let (outcome, turn) = TURN.scope(Cell::default(), work).await;
+        let (outcome, turn) = QUEUE_WAIT.scope(Cell::default(), work).await;
         let took = began.elapsed();
         let failed = outcome.as_ref().err().map(|failure| code_name(failure.code()));
-        Trace::has_ended(asked.verb, || asked.keyspace.clone(), took, failed);
-        if self.is_long(took)
-            && let Some(left_out) = self.one_more(clock::now())
+        Trace::end_span(summary.verb, || summary.keyspace.clone(), took, failed);
+        if self.exceeds_threshold(took)
+            && let Some(left_out) = self.try_log(clock::now())
         {
             let (replicas, coordinator) = match &outcome {
                 Ok(reply) => parts(reply),
                 Err(failure) => (&failure.replicas[..], ""),
             };
-            let Asked { verb, keyspace, key } = asked;
-            let key = (!key.is_empty()).then(|| key_text(&key));
-            let went = where_it_went(turn, replicas, coordinator, &own_name());
+            let RequestSummary { verb, keyspace, key } = summary;
+            let key = (!key.is_empty()).then(|| format_key(&key));
+            let went = format_time_breakdown(turn, replicas, coordinator, &own_name());
             let took_ms = took.as_millis() as u64;
             tracing::warn!(took_ms, keyspace, key, failed, left_out, "slow {verb}: {went}");
         }
@@ -197,38 +197,38 @@ impl SlowRequests {
 
     /// Applies the log's rate limit. Returns `None` if the line must be suppressed. Otherwise
     /// returns the number of lines suppressed since the last one, if any.
-    fn one_more(&self, now: Instant) -> Option<Option<u64>> {
+    fn try_log(&self, now: Instant) -> Option<Option<u64>> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
-            (lines.since, lines.told) = (Some(now), 0);
+            (lines.since, lines.logged) = (Some(now), 0);
         }
-        if lines.told == LINES_PER_SECOND {
-            lines.left_out += 1;
+        if lines.logged == LINES_PER_SECOND {
+            lines.suppressed += 1;
             return None;
         }
-        lines.told += 1;
-        Some(Some(std::mem::take(&mut lines.left_out)).filter(|left_out| *left_out > 0))
+        lines.logged += 1;
+        Some(Some(std::mem::take(&mut lines.suppressed)).filter(|left_out| *left_out > 0))
     }
 }
 
-fn ms(time: Duration) -> String {
+fn format_ms(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1e3)
 }
 
 /// Formats the queue wait and each replica's latency. The coordinator is named only if it was
 /// another node and the request succeeded.
-fn where_it_went(
+fn format_time_breakdown(
     turn: Duration,
     replicas: &[ReplicaAnswer],
     coordinator: &str,
     own_name: &str,
 ) -> String {
-    let mut parts = vec![format!("{} queued", ms(turn))];
+    let mut parts = vec![format!("{} queued", format_ms(turn))];
     if !coordinator.is_empty() && coordinator != own_name {
         parts.push(format!("coordinated by {coordinator}"));
     }
     for replica in replicas {
-        let took = ms(Duration::from_micros(replica.latency_us));
+        let took = format_ms(Duration::from_micros(replica.latency_us));
         let node = &replica.node;
         parts.push(match replica.verdict() {
             Verdict::NotAsked => continue,
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_where_the_time_went() {
+    fn time_breakdown_lists_queue_wait_and_replica_latencies() {
         let replica = |node: &str, verdict: Verdict, latency_us| ReplicaAnswer {
             node: node.into(),
             verdict: verdict.into(),
@@ -263,22 +263,22 @@ mod tests {
         ];
         let turn = Duration::from_millis(12);
         assert_eq!(
-            where_it_went(turn, &replicas, "n1", "n1"),
+            format_time_breakdown(turn, &replicas, "n1", "n1"),
             "12.0 ms queued; local disk 3.4 ms; n2 900.0 ms; no response from n3; n4 failed \
              after 50.0 ms: gone"
         );
         assert_eq!(
-            where_it_went(turn, &replicas[..2], "n2", "n9"),
+            format_time_breakdown(turn, &replicas[..2], "n2", "n9"),
             "12.0 ms queued; coordinated by n2; n1 3.4 ms; n2 900.0 ms"
         );
     }
 
     #[test]
-    fn a_flood_of_slow_requests_is_no_flood_of_lines() {
-        let (slow, now) = (SlowRequests::default(), clock::now());
-        let told = |after_ms| slow.one_more(now + Duration::from_millis(after_ms));
-        assert!((0..LINES_PER_SECOND).all(|_| told(0) == Some(None)));
-        assert!((0..7).all(|_| told(999).is_none()));
-        assert_eq!([told(1000), told(1001)], [Some(Some(7)), Some(None)]);
+    fn slow_request_log_is_rate_limited() {
+        let (slow, now) = (SlowRequestLog::default(), clock::now());
+        let try_log = |after_ms| slow.try_log(now + Duration::from_millis(after_ms));
+        assert!((0..LINES_PER_SECOND).all(|_| try_log(0) == Some(None)));
+        assert!((0..7).all(|_| try_log(999).is_none()));
+        assert_eq!([try_log(1000), try_log(1001)], [Some(Some(7)), Some(None)]);
     }
 }

@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 /// The node responds 5% of the timeout before the client's deadline, but at most this much earlier,
 /// so that the client receives a detailed error instead of a plain timeout.
-const SOONER_MAX: Duration = Duration::from_millis(250);
+const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// The time by which the node must respond. It is stored in the extensions of requests that have a
 /// `grpc-timeout` header.
 #[derive(Clone, Copy, Debug)]
-pub struct AnswerBy(Instant);
+pub struct ResponseDeadline(Instant);
 
-impl AnswerBy {
+impl ResponseDeadline {
     /// Computes the deadline from the headers of a request that has just started to arrive.
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let timeout = grpc_timeout(headers)?;
-        Some(Self(clock::now() + timeout.saturating_sub(SOONER_MAX.min(timeout / 20))))
+        Some(Self(clock::now() + timeout.saturating_sub(DEADLINE_MARGIN_MAX.min(timeout / 20))))
     }
 }
 
@@ -29,16 +29,19 @@ pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 
 /// Returns the remaining time for a request in milliseconds, given its extensions and the timeout
 /// in its body. Zero means the node's default.
-pub fn timeout_ms(from: &Extensions, asked: u32) -> u32 {
-    let answer_by = from.get::<AnswerBy>();
-    shorter(asked, answer_by.map(|answer_by| answer_by.0.saturating_duration_since(clock::now())))
+pub fn timeout_ms(from: &Extensions, requested_ms: u32) -> u32 {
+    let deadline = from.get::<ResponseDeadline>();
+    min_timeout(
+        requested_ms,
+        deadline.map(|deadline| deadline.0.saturating_duration_since(clock::now())),
+    )
 }
 
-fn shorter(asked: u32, left: Option<Duration>) -> u32 {
+fn min_timeout(requested_ms: u32, left: Option<Duration>) -> u32 {
     let left = left.map(|left| u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1));
-    match (asked, left) {
+    match (requested_ms, left) {
         (0, left) => left.unwrap_or(0),
-        (asked, left) => left.map_or(asked, |left| left.min(asked)),
+        (requested_ms, left) => left.map_or(requested_ms, |left| left.min(requested_ms)),
     }
 }
 
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_read_as_grpc_writes_it() {
+    fn grpc_timeout_header_is_parsed() {
         for (text, ms) in
             [("2S", 2000), ("300m", 300), ("1M", 60_000), ("30000000u", 30_000), ("0n", 0)]
         {
@@ -78,25 +81,32 @@ mod tests {
     }
 
     #[test]
-    fn the_shorter_of_two_counts_and_the_nodes_own_only_where_none_is_given() {
+    fn shorter_timeout_wins_and_default_applies_only_without_either() {
         let ms = |ms| Some(Duration::from_millis(ms));
-        assert_eq!([shorter(0, None), shorter(500, None), shorter(0, ms(300))], [0, 500, 300]);
-        assert_eq!([shorter(500, ms(300)), shorter(200, ms(300))], [300, 200]);
-        assert_eq!(shorter(0, ms(0)), 1, "an expired deadline must not become 0, which selects the default timeout");
-        assert_eq!(shorter(0, Some(Duration::MAX)), u32::MAX);
+        assert_eq!(
+            [min_timeout(0, None), min_timeout(500, None), min_timeout(0, ms(300))],
+            [0, 500, 300]
+        );
+        assert_eq!([min_timeout(500, ms(300)), min_timeout(200, ms(300))], [300, 200]);
+        assert_eq!(
+            min_timeout(0, ms(0)),
+            1,
+            "an expired deadline must not become 0, which selects the default timeout"
+        );
+        assert_eq!(min_timeout(0, Some(Duration::MAX)), u32::MAX);
     }
 
     #[test]
-    fn the_answer_is_there_before_the_client_gives_up() {
+    fn response_deadline_precedes_client_deadline() {
         let headers = |timeout: &'static str| {
             HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), timeout.parse().unwrap())])
         };
         for (text, ms) in [("300m", 285), ("30S", 29_750)] {
             let now = clock::now();
-            let AnswerBy(until) = AnswerBy::of(&headers(text)).unwrap();
+            let ResponseDeadline(until) = ResponseDeadline::from_headers(&headers(text)).unwrap();
             assert!(until >= now + Duration::from_millis(ms));
             assert!(until <= clock::now() + Duration::from_millis(ms));
         }
-        assert!(AnswerBy::of(&HeaderMap::new()).is_none());
+        assert!(ResponseDeadline::from_headers(&HeaderMap::new()).is_none());
     }
 }

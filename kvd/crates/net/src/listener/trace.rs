@@ -19,7 +19,7 @@ pub struct Trace {
     /// The ID of the span that is the parent of further work for this request.
     span: u64,
     /// The parent of `span`, set only if this node created `span` and will export it.
-    under: Option<u64>,
+    parent: Option<u64>,
     flags: u8,
 }
 
@@ -36,7 +36,7 @@ impl Trace {
     /// Parses the `traceparent` header, such as
     /// `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. A malformed header is ignored, as
     /// the standard requires.
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let text = headers.get("traceparent")?.to_str().ok()?;
         let mut parts = text.split('-');
         let mut next = |digits: usize| {
@@ -46,15 +46,15 @@ impl Trace {
         };
         let (version, id, span, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
         // Later versions of the format may append more fields.
-        let is_whole = version < 0xff && (version > 0 || parts.next().is_none());
-        let trace = Self { id, span: span as u64, under: None, flags: flags as u8 };
-        (is_whole && id != 0 && span != 0).then_some(trace)
+        let is_valid = version < 0xff && (version > 0 || parts.next().is_none());
+        let trace = Self { id, span: span as u64, parent: None, flags: flags as u8 };
+        (is_valid && id != 0 && span != 0).then_some(trace)
     }
 
     /// Converts the trace context sent with a peer's call.
-    pub fn of_peer(said: &v1::Trace) -> Self {
-        let id = u128::from(said.id_high) << 64 | u128::from(said.id_low);
-        Self { id, span: said.span, under: None, flags: said.flags as u8 }
+    pub fn from_peer(wire: &v1::Trace) -> Self {
+        let id = u128::from(wire.id_high) << 64 | u128::from(wire.id_low);
+        Self { id, span: wire.span, parent: None, flags: wire.flags as u8 }
     }
 
     /// Returns the current request's trace context in the form sent with calls to peers.
@@ -70,22 +70,32 @@ impl Trace {
     }
 
     /// Returns whether the current request's span will be exported to a collector.
-    pub fn is_told_of() -> bool {
-        spans::is_on() && Self::current().is_some_and(|trace| trace.under.is_some())
+    pub fn is_exported() -> bool {
+        spans::is_on() && Self::current().is_some_and(|trace| trace.parent.is_some())
     }
 
     /// Ends this node's span for the current request, and exports it if the request is sampled.
-    pub fn has_ended(
+    pub fn end_span(
         name: &'static str,
         keyspace: impl FnOnce() -> String,
         took: Duration,
         failed: Option<&'static str>,
     ) {
         if spans::is_on()
-            && let Some(Self { id: trace, span: id, under: Some(under), flags }) = Self::current()
+            && let Some(Self { id: trace, span: id, parent: Some(parent_id), flags }) =
+                Self::current()
         {
             let keyspace = keyspace();
-            spans::tell(Span { trace, id, under, flags, name, keyspace, took, failed });
+            spans::export(Span {
+                trace,
+                id,
+                parent: parent_id,
+                flags,
+                name,
+                keyspace,
+                took,
+                failed,
+            });
         }
     }
 
@@ -96,13 +106,13 @@ impl Trace {
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,
     ) -> impl Future<Output = T> {
         let own = match spans::is_on() && self.flags & SAMPLED != 0 {
-            true => Self { span: clock::random_u64().max(1), under: Some(self.span), ..self },
+            true => Self { span: clock::random_u64().max(1), parent: Some(self.span), ..self },
             false => self,
         };
-        own.follow(work)
+        own.in_scope(work)
     }
 
-    fn follow<T>(
+    fn in_scope<T>(
         self,
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,
     ) -> impl Future<Output = T> {
@@ -121,7 +131,7 @@ pub fn spawn<T: Send + 'static>(
 ) -> JoinHandle<T> {
     match Trace::current() {
         None => on.spawn(work),
-        Some(trace) => on.spawn(trace.follow(Box::pin(work) as BoxFuture<'static, T>)),
+        Some(trace) => on.spawn(trace.in_scope(Box::pin(work) as BoxFuture<'static, T>)),
     }
 }
 
@@ -130,16 +140,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_is_read_as_the_standard_has_it() {
-        let of = |text: &str| {
+    fn traceparent_header_is_parsed_per_w3c_standard() {
+        let parse = |text: &str| {
             let header = ("traceparent".parse().unwrap(), text.parse().unwrap());
-            Trace::of(&HeaderMap::from_iter([header]))
+            Trace::from_headers(&HeaderMap::from_iter([header]))
         };
         let (trace, parent) = ("4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7");
         let id = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
-        let known = Some(Trace { id, span: 0x00f0_67aa_0ba9_02b7, under: None, flags: 1 });
-        assert_eq!(of(&format!("00-{trace}-{parent}-01")), known);
-        assert_eq!(of(&format!("01-{trace}-{parent}-01-more")), known);
+        let known = Some(Trace { id, span: 0x00f0_67aa_0ba9_02b7, parent: None, flags: 1 });
+        assert_eq!(parse(&format!("00-{trace}-{parent}-01")), known);
+        assert_eq!(parse(&format!("01-{trace}-{parent}-01-more")), known);
         for wrong in [
             "",
             trace,
@@ -151,15 +161,15 @@ mod tests {
             &format!("00-{trace}-{}-01", "0".repeat(16)),
             &format!("00-+{}-{parent}-01", &trace[1..]),
         ] {
-            assert_eq!(of(wrong), None, "{wrong}");
+            assert_eq!(parse(wrong), None, "{wrong}");
         }
-        assert_eq!(Trace::of(&HeaderMap::new()), None);
+        assert_eq!(Trace::from_headers(&HeaderMap::new()), None);
     }
     #[tokio::test]
-    async fn tasks_and_calls_of_a_request_have_its_trace_and_those_of_others_none() {
-        let trace = Trace { id: 7 << 64 | 5, span: 3, under: None, flags: 1 };
-        let told = || async { Trace::for_peer().map(|said| Trace::of_peer(&said)) };
-        let in_a_task = || async move { spawn(&Handle::current(), told()).await.unwrap() };
+    async fn trace_propagates_only_to_tasks_and_calls_of_its_request() {
+        let trace = Trace { id: 7 << 64 | 5, span: 3, parent: None, flags: 1 };
+        let round_trip = || async { Trace::for_peer().map(|wire| Trace::from_peer(&wire)) };
+        let in_a_task = || async move { spawn(&Handle::current(), round_trip()).await.unwrap() };
         assert_eq!(trace.begin(Box::pin(in_a_task())).await, Some(trace));
         assert_eq!(in_a_task().await, None);
     }

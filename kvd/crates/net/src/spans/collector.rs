@@ -1,7 +1,7 @@
 //! Exports spans to an OpenTelemetry collector using OTLP over gRPC. One background thread sends
 //! them. Spans are dropped if it falls behind, so requests never wait for it.
 
-use super::{ENDPOINTS, Span, first_of};
+use super::{ENDPOINTS, Span, first_env_value};
 use kvd_runtime::clock;
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
@@ -21,7 +21,7 @@ use std::time::Duration;
 const SPANS_MAX: usize = 2048;
 
 /// Maximum time to wait for queued spans to be sent at shutdown.
-const END_MAX: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The environment variables that select the OTLP protocol, in order of precedence.
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
@@ -36,22 +36,28 @@ pub fn is_on() -> bool {
 /// Starts exporting spans if the environment specifies a collector. `address` is this node's
 /// address.
 pub fn start(address: &str) {
-    let Some(collector) = first_of(ENDPOINTS) else { return };
-    let protocol = first_of(PROTOCOLS).filter(|it| it != "grpc");
+    let Some(collector) = first_env_value(ENDPOINTS) else { return };
+    let protocol = first_env_value(PROTOCOLS).filter(|it| it != "grpc");
     let exporter = match protocol {
-        Some(protocol) => Err(format!("unsupported OTLP protocol {protocol}: kvd supports only grpc")),
+        Some(protocol) => {
+            Err(format!("unsupported OTLP protocol {protocol}: kvd supports only grpc"))
+        }
         None => SpanExporter::builder().with_tonic().build().map_err(|error| error.to_string()),
     };
     match exporter {
         Ok(exporter) => {
             let config = BatchConfigBuilder::default().with_max_queue_size(SPANS_MAX).build();
-            let told = Told { exporter, is_failing: AtomicBool::new(false) };
-            let mut processor = BatchSpanProcessor::new(told, config);
+            let logging_exporter = LoggingExporter { exporter, is_failing: AtomicBool::new(false) };
+            let mut processor = BatchSpanProcessor::new(logging_exporter, config);
             processor.set_resource(&resource(address));
             tracing::info!(collector, "exporting spans to the OTLP collector");
             let _ = COLLECTOR.set(processor); // called only once, at startup
         }
-        Err(why) => tracing::warn!(collector, why, "failed to start the OTLP exporter; span export is disabled"),
+        Err(why) => tracing::warn!(
+            collector,
+            why,
+            "failed to start the OTLP exporter; span export is disabled"
+        ),
     }
 }
 
@@ -68,10 +74,10 @@ fn resource(address: &str) -> Resource {
 }
 
 /// Queues a span that ends now for export, or drops it if the queue is full.
-pub fn tell(span: Span) {
+pub fn export(span: Span) {
     let Some(collector) = COLLECTOR.get() else { return };
-    let Span { trace, id, under, flags, name, keyspace, took, failed } = span;
-    let end_time = clock::wall();
+    let Span { trace, id, parent: under, flags, name, keyspace, took, failed } = span;
+    let end_time = clock::system_time();
     let flags = TraceFlags::new(flags);
     let (trace, id) = (TraceId::from(trace), SpanId::from(id));
     let mut attributes = vec![
@@ -100,24 +106,28 @@ pub fn tell(span: Span) {
 /// Sends the queued spans, waiting at most `SHUTDOWN_TIMEOUT`.
 pub fn finish() {
     if let Some(collector) = COLLECTOR.get() {
-        let _ = collector.shutdown_with_timeout(END_MAX); // export failures have already been logged
+        let _ = collector.shutdown_with_timeout(SHUTDOWN_TIMEOUT); // export failures have already been logged
     }
 }
 
 /// An exporter wrapper that logs when exports start to fail and when they recover.
 #[derive(Debug)]
-struct Told {
+struct LoggingExporter {
     exporter: SpanExporter,
     is_failing: AtomicBool,
 }
 
-impl opentelemetry_sdk::trace::SpanExporter for Told {
+impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let outcome = self.exporter.export(batch).await;
         let was_failing = self.is_failing.swap(outcome.is_err(), Ordering::Relaxed);
         match &outcome {
-            Err(why) if !was_failing => tracing::warn!(%why, "failed to export spans to the OTLP collector"),
-            Ok(()) if was_failing => tracing::info!("span export to the OTLP collector has recovered"),
+            Err(why) if !was_failing => {
+                tracing::warn!(%why, "failed to export spans to the OTLP collector")
+            }
+            Ok(()) if was_failing => {
+                tracing::info!("span export to the OTLP collector has recovered")
+            }
             _ => {}
         }
         outcome

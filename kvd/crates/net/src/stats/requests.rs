@@ -1,7 +1,7 @@
 //! Client requests by keyspace, kind and outcome, for the metrics.
 
 use arc_swap::ArcSwap;
-use kvd_runtime::metrics::{Counted, Latencies};
+use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
 use proto::v1::ErrorCode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const CODES: usize = 64;
 
 /// The kind of a client request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum RequestKind {
     /// A read of a key's values.
     Get,
     /// A write of a value.
@@ -27,7 +27,7 @@ pub enum Kind {
     Scan,
 }
 
-impl Kind {
+impl RequestKind {
     /// All request kinds.
     pub const ALL: [Self; 4] = [Self::Get, Self::Put, Self::Delete, Self::Scan];
 
@@ -44,19 +44,22 @@ impl Kind {
 
 /// Statistics for one kind of request in one keyspace.
 #[derive(Debug)]
-pub struct Tally {
-    codes: [Counted; CODES],
+pub struct OutcomeStats {
+    codes: [AtomicCounter; CODES],
     /// The latency histogram of successful requests.
-    pub took: Latencies,
+    pub latency: LatencyHistogram,
 }
 
-impl Default for Tally {
+impl Default for OutcomeStats {
     fn default() -> Self {
-        Self { codes: [const { Counted::new() }; CODES], took: Latencies::default() }
+        Self {
+            codes: [const { AtomicCounter::new() }; CODES],
+            latency: LatencyHistogram::default(),
+        }
     }
 }
 
-impl Tally {
+impl OutcomeStats {
     /// Returns the count of each outcome that has occurred. `None` stands for success.
     pub fn outcomes(&self) -> impl Iterator<Item = (Option<ErrorCode>, u64)> {
         let counts = self.codes.iter().enumerate().map(|(code, count)| (code, count.get()));
@@ -65,23 +68,23 @@ impl Tally {
     }
 }
 
-type OfKeyspace = Arc<[Tally; 4]>;
+type KeyspaceRequestStats = Arc<[OutcomeStats; 4]>;
 
 /// Request statistics by keyspace since the node started.
 #[derive(Debug, Default)]
-pub struct Requests(ArcSwap<BTreeMap<String, OfKeyspace>>);
+pub struct RequestStats(ArcSwap<BTreeMap<String, KeyspaceRequestStats>>);
 
-impl Requests {
+impl RequestStats {
     /// Records one request. `error` is its error code if it failed.
-    pub fn add(&self, keyspace: &str, kind: Kind, error: Option<ErrorCode>, took: Duration) {
+    pub fn add(&self, keyspace: &str, kind: RequestKind, error: Option<ErrorCode>, took: Duration) {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
-        let count = |tallies: &OfKeyspace| {
+        let count = |tallies: &KeyspaceRequestStats| {
             let tally = &tallies[kind as usize];
             if error.is_none() {
-                tally.took.add(took);
+                tally.latency.record(took);
             }
             let code = error.map_or(0, |code| code as usize).min(CODES - 1);
-            tally.codes[code].add();
+            tally.codes[code].increment();
         };
         if let Some(tallies) = self.0.load().get(keyspace) {
             return count(tallies);
@@ -94,7 +97,7 @@ impl Requests {
             true => Arc::clone(all),
             false => {
                 let mut all = BTreeMap::clone(all);
-                all.insert(name.to_owned(), OfKeyspace::default());
+                all.insert(name.to_owned(), KeyspaceRequestStats::default());
                 Arc::new(all)
             }
         });
@@ -103,7 +106,7 @@ impl Requests {
 
     /// Returns the statistics by keyspace. Keyspaces without an entry of their own are under the
     /// empty name.
-    pub fn all(&self) -> Arc<BTreeMap<String, OfKeyspace>> {
+    pub fn all(&self) -> Arc<BTreeMap<String, KeyspaceRequestStats>> {
         self.0.load_full()
     }
 }
@@ -113,26 +116,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thousand_keyspaces_are_counted_whole_and_named_in_part() {
-        let requests = Requests::default();
+    fn keyspaces_beyond_the_limit_share_one_entry() {
+        let requests = RequestStats::default();
         for number in 0..1000 {
             for error in [None, Some(ErrorCode::QuorumUnmet)] {
-                requests.add(&format!("ks{number}"), Kind::Put, error, Duration::from_millis(3));
+                requests.add(
+                    &format!("ks{number}"),
+                    RequestKind::Put,
+                    error,
+                    Duration::from_millis(3),
+                );
             }
         }
         let all = requests.all();
         assert_eq!(all.len(), NAMED_MAX + 1);
-        let put = |of: &OfKeyspace| of[Kind::Put as usize].outcomes().collect::<Vec<_>>();
+        let put = |of: &KeyspaceRequestStats| {
+            of[RequestKind::Put as usize].outcomes().collect::<Vec<_>>()
+        };
         let [none, unmet] = [None, Some(ErrorCode::QuorumUnmet)];
         assert_eq!(put(&all["ks7"]), [(none, 1), (unmet, 1)]);
         assert_eq!(put(&all[""]), [(none, 900), (unmet, 900)]);
     }
 
     #[test]
-    fn a_keyspace_that_is_not_there_gets_no_name() {
-        let requests = Requests::default();
+    fn unknown_keyspace_gets_no_named_entry() {
+        let requests = RequestStats::default();
         let unknown = Some(ErrorCode::KeyspaceUnknown);
-        requests.add("made up", Kind::Get, unknown, Duration::ZERO);
+        requests.add("made up", RequestKind::Get, unknown, Duration::ZERO);
         assert_eq!(requests.all().keys().collect::<Vec<_>>(), [""]);
     }
 }

@@ -1,150 +1,157 @@
 //! Applies writes that do not create a new dot to the records and hints of a commit group.
 
-use super::ballots::FACT_BALLOTS;
+use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
-use super::hint_arcs::Change;
+use super::hint_arcs::HintChange;
 use super::hint_totals::hint_key;
-use super::job::{Decided, Moved};
+use super::job::{PaxosResult, Relocation};
 use super::retire;
-use super::state::Inner;
+use super::state::StoreInner;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
-use crate::record::{self, BadRecord, Placed};
-use crate::wal::Space;
+use crate::record::{self, BadRecord, PointerRecord};
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::paxos::{Ask, Ballot, Register};
+use kvd_core::paxos::{AcceptorRequest, Ballot, Register};
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{Mine, Object, Outline};
+use kvd_core::version::object::{LocalActor, Object, Outline};
 use kvd_runtime::clock;
 use std::sync::atomic::Ordering;
 
 pub(super) fn merge(
-    store: &Inner,
+    store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
     object: &Object,
-    makes_whole: bool,
+    is_repair: bool,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
     // A repair must read the full record, because it may add no new versions and only replace
     // corrupt data. A register that is merely being marked partial is also read in full, because it
     // is rewritten and its outline lacks the request history.
-    let needs_record = makes_whole || (object.is_partial() && key.keyspace().is_linearizable());
-    let without_values = |placed: &Placed| placed.before_merge(object).filter(|_| !needs_record);
-    let local = batch.current(store, &stored_key, without_values)?;
+    let needs_record = is_repair || (object.is_partial() && key.keyspace().is_linearizable());
+    let without_values =
+        |placed: &PointerRecord| placed.before_merge(object).filter(|_| !needs_record);
+    let local = batch.current_object(store, &stored_key, without_values)?;
     let is_new = local.is_none();
-    if is_new && makes_whole {
+    if is_new && is_repair {
         return Ok(()); // the record was dropped during the repair
     }
     let was_partial = local.as_ref().is_some_and(Object::is_partial);
-    let is_partial = (was_partial || object.is_partial()) && !makes_whole;
+    let is_partial = (was_partial || object.is_partial()) && !is_repair;
     let mut copy = local.unwrap_or_default().with_partial(is_partial);
-    let is_news = match key.keyspace().is_linearizable() && !makes_whole {
+    let has_changed = match key.keyspace().is_linearizable() && !is_repair {
         false => copy.merge(object),
         true => {
-            let mut register = Register::of(copy);
-            let is_news = register.learn(&Register::of(object.clone()));
+            let mut register = Register::from_object(copy);
+            let has_changed = register.learn(&Register::from_object(object.clone()));
             copy = register.into_object();
-            is_news
+            has_changed
         }
     };
-    if !is_news && is_partial == was_partial {
+    if !has_changed && is_partial == was_partial {
         return Ok(()); // already stored, for example by a concurrent repair
     }
-    if makes_whole && key.keyspace().is_linearizable() {
+    if is_repair && key.keyspace().is_linearizable() {
         // The replica's promise was lost with the corrupt record.
-        let promised = Ballot { time: lock(&store.ballots).through, tag: u64::MAX };
-        copy = Register::of(copy).with_promise(promised).into_object();
+        let promised = Ballot { time: lock(&store.ballots).max_promised, tag: u64::MAX };
+        copy = Register::from_object(copy).with_promise(promised).into_object();
     }
     if copy.clock().is_empty() && !is_partial {
         batch.remove(stored_key);
         return Ok(());
     }
-    retire::note(store, key, &copy);
+    retire::add_candidate(store, key, &copy);
     let amendment = match was_partial {
         true => None, // the value in the log may be the corrupt one
-        false => batch.amendment(store, (Space::Records, &stored_key), &copy)?,
+        false => batch.amendment(store, (Namespace::Records, &stored_key), &copy)?,
     };
     let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
-    batch.record(stored_key, bytes, is_new);
+    batch.put_record(stored_key, bytes, is_new);
     Ok(())
 }
 
 /// Merges another replica's outline into a record in the log. Returns false, and changes nothing, if the
 /// merge needs that replica's object.
 pub(super) fn merge_outline(
-    store: &Inner,
+    store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
     outline: &Outline,
 ) -> Result<bool, StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let stored = batch.stored(store, Space::Records, &stored_key)?;
-    let Some(local) = stored.and_then(|it| record::placed(&stored_key, &it)) else {
+    let stored = batch.stored_entry(store, Namespace::Records, &stored_key)?;
+    let Some(local) = stored.and_then(|it| record::decode_pointer_record(&stored_key, &it)) else {
         return Ok(false);
     };
     let Some(merged) = local.merged_with(outline) else { return Ok(false) };
     if merged != local {
         let pointer = merged.encode_amended(&stored_key);
-        batch.record(stored_key, pointer, false);
+        batch.put_record(stored_key, pointer, false);
     }
     Ok(true)
 }
 
 /// Applies a Paxos prepare or accept request to this node's replica of a register.
-pub(super) fn decide(
-    store: &Inner,
+pub(super) fn apply_paxos_request(
+    store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
-    ask: Ask,
-) -> Result<Decided, StoreError> {
+    request: AcceptorRequest,
+) -> Result<PaxosResult, StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let local = batch.current(store, &stored_key, |_| None)?;
+    let local = batch.current_object(store, &stored_key, |_| None)?;
     if local.as_ref().is_some_and(Object::is_partial) {
         return Err(StoreError::BadRecord); // the replica's earlier promise is unknown
     }
     let is_new = local.is_none();
-    let held = Register::of(local.unwrap_or_default());
+    let register_before = Register::from_object(local.unwrap_or_default());
     let mut ballots = lock(&store.ballots);
-    let next = match held.clone().answer(ask, ballots.floor) {
+    let next = match register_before.clone().handle_request(request, ballots.floor) {
         Ok(next) => next,
         Err(refused) => return Ok(Err(refused)),
     };
-    let fact = ballots.promise(next.promised().time);
+    let fact = ballots.promise(next.promised_ballot().time);
     drop(ballots);
     if let Some(fact) = fact {
-        batch.fact(FACT_BALLOTS, fact);
+        batch.put_node_metadata(BALLOTS_ENTRY, fact);
     }
     let bytes = record::encode(&stored_key, next.object()).into();
-    batch.record(stored_key, bytes, is_new);
-    Ok(Ok(held))
+    batch.put_record(stored_key, bytes, is_new);
+    Ok(Ok(register_before))
 }
 
-pub(super) fn forget_ballots(store: &Inner, batch: &mut Batch, through: u64) {
-    let fact = lock(&store.ballots).forget(through);
+pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through: u64) {
+    let fact = lock(&store.ballots).raise_floor(through);
     if let Some(fact) = fact {
-        batch.fact(FACT_BALLOTS, fact);
+        batch.put_node_metadata(BALLOTS_ENTRY, fact);
     }
 }
 
 /// Rewrites a record so that its segment can be recycled, unless the key has been overwritten since
 /// the record was read. The rewrite is an ordinary log entry, so later entries supersede it.
-pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), StoreError> {
-    let Moved { space, key, place, record, as_of } = it;
-    let is_recent = batch.memtable.of(space).contains_key(&key)
+pub(super) fn relocate(
+    store: &StoreInner,
+    batch: &mut Batch,
+    it: Relocation,
+) -> Result<(), StoreError> {
+    let Relocation { space, key, location: place, record, flush_count: as_of } = it;
+    let is_in_memtable = batch.memtable.entries(space).contains_key(&key)
         || read(&store.memtables).record(space, &key).is_some();
     // A newer write that is no longer in a memtable must have been flushed, which would have
     // changed the flush count.
-    if !is_recent && as_of == Some(store.brought_in.load(Ordering::Acquire)) {
+    if !is_in_memtable && as_of == Some(store.flush_count.load(Ordering::Acquire)) {
         batch.write(space, key, record);
         return Ok(());
     }
     // An amendment does not change the record's location, and must be carried over to the rewritten
     // record.
-    let stored = batch.stored(store, space, &key)?;
-    if let Some(pointer) = stored.filter(|stored| record::place(&key, stored) == Some(place)) {
+    let stored = batch.stored_entry(store, space, &key)?;
+    if let Some(pointer) =
+        stored.filter(|stored| record::value_pointer(&key, stored) == Some(place))
+    {
         let record = record::resolve(&key, pointer, Some(record));
         batch.write(space, key, record);
     }
@@ -153,15 +160,21 @@ pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), S
 
 /// Copies a corrupt record from the value log into the database unchanged, so that its digest
 /// differs from that of every intact copy.
-pub(super) fn show_damage(store: &Inner, batch: &mut Batch, key: &Key) -> Result<(), StoreError> {
+pub(super) fn expose_corruption(
+    store: &StoreInner,
+    batch: &mut Batch,
+    key: &Key,
+) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let Some(found) = batch.newest(store, Space::Records, &stored_key)? else { return Ok(()) };
-    match record::open(&stored_key, found.clone()) {
+    let Some(found) = batch.latest_record(store, Namespace::Records, &stored_key)? else {
+        return Ok(());
+    };
+    match record::verify(&stored_key, found.clone()) {
         Ok(_) => {} // repaired or overwritten in the meantime
         Err(BadRecord::Missing) => {
-            batch.write(Space::Records, stored_key, Bytes::from_static(record::NOTHING));
+            batch.write(Namespace::Records, stored_key, Bytes::from_static(record::LOST_RECORD));
         }
-        Err(_) => batch.write(Space::Records, stored_key, found),
+        Err(_) => batch.write(Namespace::Records, stored_key, found),
     }
     Ok(())
 }
@@ -169,25 +182,29 @@ pub(super) fn show_damage(store: &Inner, batch: &mut Batch, key: &Key) -> Result
 /// Removes a record if its digest is unchanged. The record is a tombstone that every replica has,
 /// an expired value, or a copy that this node no longer owns. The key's actor is removed with it,
 /// so the next write uses a new actor.
-pub(super) fn reap(
-    store: &Inner,
+pub(super) fn remove_if_unchanged(
+    store: &StoreInner,
     batch: &mut Batch,
     (key, digest): (&Key, Digest),
     only_tombstone: bool,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let Some(stored) = batch.stored(store, Space::Records, &stored_key)? else { return Ok(()) };
-    let there = record::derive(&stored_key, &stored);
-    if (there.is_over(clock::now_ms()) || !only_tombstone) && there.digest == digest {
+    let Some(stored) = batch.stored_entry(store, Namespace::Records, &stored_key)? else {
+        return Ok(());
+    };
+    let summary = record::summarize(&stored_key, &stored);
+    if (summary.is_deleted_or_expired(clock::now_ms()) || !only_tombstone)
+        && summary.digest == digest
+    {
         if key.keyspace().is_linearizable()
-            && let Some(copy) = batch.current(store, &stored_key, |_| None)?
+            && let Some(copy) = batch.current_object(store, &stored_key, |_| None)?
         {
             // Reject older proposals, which would otherwise see the key as never written.
-            let register = Register::of(copy);
-            forget_ballots(store, batch, register.newest_time());
-            if only_tombstone && register.name().is_some() {
+            let register = Register::from_object(copy);
+            raise_ballot_floor(store, batch, register.newest_time());
+            if only_tombstone && register.version().is_some() {
                 let fact = lock(&store.ballots).collect(key, register.newest_time());
-                batch.fact(FACT_BALLOTS, fact);
+                batch.put_node_metadata(BALLOTS_ENTRY, fact);
             }
         }
         batch.remove(stored_key);
@@ -197,33 +214,33 @@ pub(super) fn reap(
 
 /// Merges an object into the hint for `target`. `mine` is the actor of a write that this node coordinated
 /// as a fallback.
-pub(super) fn keep_hint(
-    store: &Inner,
+pub(super) fn store_hint(
+    store: &StoreInner,
     batch: &mut Batch,
     (target, key): (Uid, &Key),
-    (object, mine): (&Object, Option<Mine>),
+    (object, mine): (&Object, Option<LocalActor>),
     now_ms: u64,
 ) -> Result<(), StoreError> {
     let hint_key = hint_key(target, &record::stored_key(key));
     let bytes_before = hint_bytes(store, batch, &hint_key)?;
-    let before = batch.newest(store, Space::Hints, &hint_key)?;
-    let mut kept =
-        before.map(|bytes| store.decode_or_damaged(&hint_key, bytes)).unwrap_or_default();
-    if !kept.merge(object) {
+    let before = batch.latest_record(store, Namespace::Hints, &hint_key)?;
+    let mut hint =
+        before.map(|bytes| store.decode_or_empty_partial(&hint_key, bytes)).unwrap_or_default();
+    if !hint.merge(object) {
         return Ok(());
     }
     if mine.is_some() {
-        kept = kept.with_mine(mine);
+        hint = hint.with_local_actor(mine);
     }
-    let amendment = batch.amendment(store, (Space::Hints, &hint_key), &kept)?;
-    if kept.is_partial() {
-        lost_hint(store, batch, target);
-        kept = kept.with_partial(false);
+    let amendment = batch.amendment(store, (Namespace::Hints, &hint_key), &hint)?;
+    if hint.is_partial() {
+        record_lost_hint(store, batch, target);
+        hint = hint.with_partial(false);
     }
-    let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &kept).into());
-    let bytes_now = hint_key.len() + record::length(&hint_key, &bytes);
+    let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &hint).into());
+    let bytes_now = hint_key.len() + record::full_length(&hint_key, &bytes);
     let hint_bytes_max = store.options.hint_bytes_max;
-    let totals = batch.totals(store, target);
+    let totals = batch.hint_totals(store, target);
     let after = totals.bytes + bytes_now as u64 - bytes_before as u64;
     if after > hint_bytes_max {
         totals.overflowed = true;
@@ -235,52 +252,55 @@ pub(super) fn keep_hint(
     }
     totals.keys += u64::from(bytes_before == 0);
     totals.bytes = after;
-    batch.changes.push(Change {
+    batch.hint_changes.push(HintChange {
         hint_key: hint_key.clone(),
         keys: i64::from(bytes_before == 0),
         bytes: bytes_now as i64 - bytes_before as i64,
         now_ms,
     });
-    batch.write(Space::Hints, hint_key, bytes);
+    batch.write(Namespace::Hints, hint_key, bytes);
     Ok(())
 }
 
 /// Returns the number of bytes that a hint contributes to the totals, or 0 if the hint does not
 /// exist. An amendment does not change this size.
-fn hint_bytes(store: &Inner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
-    let stored = batch.stored(store, Space::Hints, hint_key)?;
-    Ok(stored.map_or(0, |stored| hint_key.len() + record::length(hint_key, &stored)))
+fn hint_bytes(store: &StoreInner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
+    let stored = batch.stored_entry(store, Namespace::Hints, hint_key)?;
+    Ok(stored.map_or(0, |stored| hint_key.len() + record::full_length(hint_key, &stored)))
 }
 
 /// Records that a hint for `target` was lost to corruption, so that anti-entropy must find the
 /// missing write.
-fn lost_hint(store: &Inner, batch: &mut Batch, target: Uid) {
-    batch.totals(store, target).overflowed = true;
+fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
+    batch.hint_totals(store, target).overflowed = true;
     lock(&store.overflows).insert(target, clock::now());
 }
 
 pub(super) fn drop_hint(
-    store: &Inner,
+    store: &StoreInner,
     batch: &mut Batch,
     (target, key): (Uid, &Key),
     digest: Option<Digest>,
 ) -> Result<(), StoreError> {
     let stored_key = record::stored_key(key);
     let hint_key = hint_key(target, &stored_key);
-    let Some(bytes) = batch.newest(store, Space::Hints, &hint_key)? else { return Ok(()) };
+    let Some(bytes) = batch.latest_record(store, Namespace::Hints, &hint_key)? else {
+        return Ok(());
+    };
     let length = hint_bytes(store, batch, &hint_key)? as u64;
     if let Some(digest) = digest {
-        match store.decode_or_damaged(&hint_key, bytes) {
-            kept if kept.is_partial() => lost_hint(store, batch, target),
-            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // modified
+        match store.decode_or_empty_partial(&hint_key, bytes) {
+            hint if hint.is_partial() => record_lost_hint(store, batch, target),
+            hint if Digest::from_object(&stored_key, &hint) != digest => return Ok(()), // modified
             _ => {}
         }
     }
-    let totals = batch.totals(store, target);
+    let totals = batch.hint_totals(store, target);
     totals.keys = totals.keys.saturating_sub(1);
     totals.bytes = totals.bytes.saturating_sub(length);
-    let gone = Change { hint_key: hint_key.clone(), keys: -1, bytes: -(length as i64), now_ms: 0 };
-    batch.changes.push(gone);
-    batch.write(Space::Hints, hint_key, Bytes::new());
+    let removal =
+        HintChange { hint_key: hint_key.clone(), keys: -1, bytes: -(length as i64), now_ms: 0 };
+    batch.hint_changes.push(removal);
+    batch.write(Namespace::Hints, hint_key, Bytes::new());
     Ok(())
 }

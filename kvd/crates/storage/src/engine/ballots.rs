@@ -1,19 +1,19 @@
 //! Node-wide Paxos ballot bounds for linearizable keyspaces: the highest ballot promised for any
 //! key, and the floor below which promises may have been discarded.
 
-use super::job::{Answer, Decided, Job};
+use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
 use crate::locks::lock;
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::key::Key;
-use kvd_core::paxos::Ask;
+use kvd_core::paxos::AcceptorRequest;
 use kvd_core::version::hlc::Counter;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
 /// The name of the node metadata entry that stores `ceiling`, `floor` and `collected`, 8 bytes
 /// each.
-pub(super) const FACT_BALLOTS: &str = "ballots";
+pub(super) const BALLOTS_ENTRY: &str = "ballots";
 
 /// The distance between a promised ballot and the new ceiling, in milliseconds. The ceiling is
 /// persisted at most once per step.
@@ -24,9 +24,9 @@ const COLLECTED_BUCKETS: u32 = 65_536;
 
 /// Node-wide bounds on ballot times.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct Ballots {
+pub(super) struct BallotBounds {
     /// An upper bound on the time of every ballot that this node has promised.
-    pub(super) through: u64,
+    pub(super) max_promised: u64,
     /// The persisted upper bound on promised ballot times, which survives a restart.
     ceiling: u64,
     /// Ballots at or below this time are rejected for every key, so state about them can be
@@ -40,16 +40,16 @@ pub(super) struct Ballots {
     collected_by_bucket: BTreeMap<u32, u64>,
 }
 
-impl Ballots {
+impl BallotBounds {
     /// Restores the bounds from the node metadata entry written before the last shutdown.
-    pub(super) fn of_fact(fact: Option<Bytes>) -> Self {
-        let mut fact = fact.unwrap_or_default();
-        let ceiling = fact.try_get_u64().unwrap_or_default();
-        let floor = fact.try_get_u64().unwrap_or_default();
-        let collected = fact.try_get_u64().unwrap_or_default();
+    pub(super) fn from_entry(entry: Option<Bytes>) -> Self {
+        let mut entry = entry.unwrap_or_default();
+        let ceiling = entry.try_get_u64().unwrap_or_default();
+        let floor = entry.try_get_u64().unwrap_or_default();
+        let collected = entry.try_get_u64().unwrap_or_default();
         let (collected_before_start, collected_by_bucket) = (collected, BTreeMap::new());
         Self {
-            through: ceiling,
+            max_promised: ceiling,
             ceiling,
             floor,
             collected,
@@ -58,32 +58,32 @@ impl Ballots {
         }
     }
 
-    fn to_fact(&self) -> Bytes {
-        let mut fact = Vec::with_capacity(24);
-        fact.put_u64(self.ceiling);
-        fact.put_u64(self.floor);
-        fact.put_u64(self.collected);
-        fact.into()
+    fn to_entry(&self) -> Bytes {
+        let mut entry = Vec::with_capacity(24);
+        entry.put_u64(self.ceiling);
+        entry.put_u64(self.floor);
+        entry.put_u64(self.collected);
+        entry.into()
     }
 
     /// Records a promise for a ballot with this time. Returns the metadata entry to write with the
     /// promise if the ceiling was raised.
     pub(super) fn promise(&mut self, time: u64) -> Option<Bytes> {
-        self.through = self.through.max(time);
-        if self.through <= self.ceiling {
+        self.max_promised = self.max_promised.max(time);
+        if self.max_promised <= self.ceiling {
             return None;
         }
-        self.ceiling = self.through.saturating_add(Counter::at_ms(CEILING_STEP_MS).0);
-        Some(self.to_fact())
+        self.ceiling = self.max_promised.saturating_add(Counter::at_ms(CEILING_STEP_MS).0);
+        Some(self.to_entry())
     }
 
     /// Raises the floor to `time`. Returns the metadata entry to write if the floor changed.
-    pub(super) fn forget(&mut self, time: u64) -> Option<Bytes> {
+    pub(super) fn raise_floor(&mut self, time: u64) -> Option<Bytes> {
         if time <= self.floor {
             return None;
         }
         self.floor = time;
-        Some(self.to_fact())
+        Some(self.to_entry())
     }
 
     /// Records that a key's tombstone, and with it the request history, was collected. Returns the
@@ -92,10 +92,10 @@ impl Ballots {
         let newest = self.collected_by_bucket.entry(bucket(key)).or_default();
         *newest = time.max(*newest);
         self.collected = time.max(self.collected);
-        self.to_fact()
+        self.to_entry()
     }
 
-    fn collected_of(&self, key: &Key) -> u64 {
+    fn collected_time(&self, key: &Key) -> u64 {
         let in_bucket = self.collected_by_bucket.get(&bucket(key)).copied().unwrap_or_default();
         in_bucket.max(self.collected_before_start)
     }
@@ -111,31 +111,35 @@ impl Store {
     ///
     /// The first result is the previous state of the register, or the reason for the rejection. The
     /// second result arrives when the change is durable.
-    pub fn decide(&self, key: Key, ask: Ask) -> (Answer<Decided>, Answer<()>) {
+    pub fn apply_paxos_request(
+        &self,
+        key: Key,
+        request: AcceptorRequest,
+    ) -> (Completion<PaxosResult>, Completion<()>) {
         let (decided, when_decided) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
-        let bytes = match &ask {
-            Ask::Promise(_) => 0,
-            Ask::Take { register, .. } => register.object().encoded_len(),
+        let bytes = match &request {
+            AcceptorRequest::Promise(_) => 0,
+            AcceptorRequest::Accept { register, .. } => register.object().encoded_len(),
         };
-        self.inner.submit(Job::Decide { key, ask, decided, synced }, bytes);
+        self.inner.submit(Job::Paxos { key, request, decided, synced }, bytes);
         (when_decided, when_synced)
     }
 
     /// Returns an upper bound on the time of every ballot that this node has promised.
-    pub fn ballots_through(&self) -> u64 {
-        lock(&self.inner.ballots).through
+    pub fn max_promised_time(&self) -> u64 {
+        lock(&self.inner.ballots).max_promised
     }
 
     /// Returns the newest ballot time of a collected tombstone that may have belonged to this key.
     pub fn collected_through(&self, key: &Key) -> u64 {
-        lock(&self.inner.ballots).collected_of(key)
+        lock(&self.inner.ballots).collected_time(key)
     }
 
     /// Makes this node reject all future ballots with a time at or below `through`.
-    pub fn forget_ballots(&self, through: u64) -> Answer<()> {
+    pub fn raise_ballot_floor(&self, through: u64) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::ForgetBallots { through, synced }, 0);
+        self.inner.submit(Job::RaiseBallotFloor { through, synced }, 0);
         when_synced
     }
 }
@@ -145,24 +149,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_restart_no_promise_is_above_what_is_known() {
-        let mut ballots = Ballots::default();
+    fn ballot_bounds_survive_a_restart() {
+        let mut ballots = BallotBounds::default();
         let written = ballots.promise(Counter::at_ms(500).0).unwrap();
-        assert_eq!(ballots.promise(Counter::at_ms(1_500).0), None, "a ballot below the ceiling needs no write");
-        let resumed = Ballots::of_fact(Some(written));
-        assert!(resumed.through >= ballots.through);
-        let written = ballots.forget(7).unwrap();
-        assert_eq!((Ballots::of_fact(Some(written)).floor, ballots.forget(6)), (7, None));
-        assert_eq!(Ballots::of_fact(None), Ballots::default());
+        assert_eq!(
+            ballots.promise(Counter::at_ms(1_500).0),
+            None,
+            "a ballot below the ceiling needs no write"
+        );
+        let resumed = BallotBounds::from_entry(Some(written));
+        assert!(resumed.max_promised >= ballots.max_promised);
+        let written = ballots.raise_floor(7).unwrap();
+        assert_eq!(
+            (BallotBounds::from_entry(Some(written)).floor, ballots.raise_floor(6)),
+            (7, None)
+        );
+        assert_eq!(BallotBounds::from_entry(None), BallotBounds::default());
     }
 
     #[test]
     fn a_collected_tombstone_is_remembered_across_a_restart() {
-        let keyspace = kvd_core::id::KeyspaceId::of("locks");
+        let keyspace = kvd_core::id::KeyspaceId::from_name("locks");
         let [collected, other] = ["a", "b"].map(|key| Key::new(keyspace, key.into()).unwrap());
-        let mut ballots = Ballots::default();
+        let mut ballots = BallotBounds::default();
         let stored = ballots.collect(&collected, 9);
-        assert_eq!((ballots.collected_of(&collected), ballots.collected_of(&other)), (9, 0));
-        assert_eq!(Ballots::of_fact(Some(stored)).collected_of(&collected), 9);
+        assert_eq!((ballots.collected_time(&collected), ballots.collected_time(&other)), (9, 0));
+        assert_eq!(BallotBounds::from_entry(Some(stored)).collected_time(&collected), 9);
     }
 }

@@ -1,16 +1,16 @@
 //! A commit group under construction. Each write sees the earlier writes of its group, but readers
 //! see none of them until the group is durable.
 
-use super::hint_arcs::Change;
+use super::hint_arcs::HintChange;
 use super::hint_totals::HintTotals;
-use super::job::Synced;
-use super::state::Inner;
+use super::job::CompletionSender;
+use super::state::StoreInner;
 use crate::error::StoreError;
 use crate::locks::lock;
 use crate::memtable::Memtable;
-use crate::record::{self, Placed};
-use crate::shards::{SHARDS, shard_of};
-use crate::wal::{Entry, Group, Space};
+use crate::record::{self, PointerRecord};
+use crate::shards::{SHARDS, shard_index};
+use crate::wal::{CommitGroup, Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::version::object::Object;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 /// notify.
 #[derive(Default)]
 pub(super) struct Batch {
-    pub(super) log: Group,
+    pub(super) log: CommitGroup,
     pub(super) memtable: Memtable,
     /// All entries in write order, each with the offset of its value within the group.
     pub(super) written: Vec<(Entry, u64)>,
@@ -30,11 +30,11 @@ pub(super) struct Batch {
     /// The hint totals after this group commits, for each target node that it affects.
     pub(super) hints: BTreeMap<Uid, HintTotals>,
     /// The changes to individual hints, used to update the per-arc counts.
-    pub(super) changes: Vec<Change>,
-    pub(super) synced: Vec<Synced>,
+    pub(super) hint_changes: Vec<HintChange>,
+    pub(super) synced: Vec<CompletionSender>,
     /// Callers waiting for a page of hints to be counted.
-    pub(super) counting: Vec<oneshot::Sender<Result<bool, StoreError>>>,
-    pub(super) checkpoints: Vec<Synced>,
+    pub(super) hint_count_waiters: Vec<oneshot::Sender<Result<bool, StoreError>>>,
+    pub(super) checkpoints: Vec<CompletionSender>,
 }
 
 impl Batch {
@@ -43,49 +43,50 @@ impl Batch {
     /// The values of a large record are not read if `without_values` can build a sufficient object
     /// from the pointer record. A corrupt record yields an empty partial object, so its actor is
     /// not reused and the next write produces a partial copy.
-    pub(super) fn current(
+    pub(super) fn current_object(
         &self,
-        store: &Inner,
+        store: &StoreInner,
         key: &Bytes,
-        without_values: impl FnOnce(&Placed) -> Option<Object>,
+        without_values: impl FnOnce(&PointerRecord) -> Option<Object>,
     ) -> Result<Option<Object>, StoreError> {
         if !self.memtable.records.contains_key(key) {
-            let stored = store.stored(Space::Records, key).map_err(|error| store.stop(&error))?;
+            let stored =
+                store.stored_entry(Namespace::Records, key).map_err(|error| store.stop(&error))?;
             let Some(stored) = stored else { return Ok(None) };
-            let placed = record::placed(key, &stored);
+            let placed = record::decode_pointer_record(key, &stored);
             if let Some(enough) = placed.as_ref().and_then(without_values) {
                 return Ok(Some(enough));
             }
             if placed.is_none() {
-                return Ok(Some(store.decode_or_damaged(key, stored)));
+                return Ok(Some(store.decode_or_empty_partial(key, stored)));
             }
         }
-        let found = self.newest(store, Space::Records, key)?;
-        Ok(found.map(|bytes| store.decode_or_damaged(key, bytes)))
+        let found = self.latest_record(store, Namespace::Records, key)?;
+        Ok(found.map(|bytes| store.decode_or_empty_partial(key, bytes)))
     }
 
     /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the
     /// value log.
-    pub(super) fn stored(
+    pub(super) fn stored_entry(
         &self,
-        store: &Inner,
-        space: Space,
+        store: &StoreInner,
+        space: Namespace,
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
-        match self.memtable.of(space).get(key) {
+        match self.memtable.entries(space).get(key) {
             Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
-            None => store.stored(space, key).map_err(|error| store.stop(&error)),
+            None => store.stored_entry(space, key).map_err(|error| store.stop(&error)),
         }
     }
 
-    pub(super) fn newest(
+    pub(super) fn latest_record(
         &self,
-        store: &Inner,
-        space: Space,
+        store: &StoreInner,
+        space: Namespace,
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
-        let _reading = store.segments.reading();
-        let record = self.stored(store, space, key)?.map(|stored| store.resolve(key, stored));
+        let _reading = store.segments.read_guard();
+        let record = self.stored_entry(store, space, key)?.map(|stored| store.resolve(key, stored));
         record.transpose().map_err(|error| store.stop(&error))
     }
 
@@ -93,47 +94,48 @@ impl Batch {
     /// the same siblings. The caller must have verified that record.
     pub(super) fn amendment(
         &self,
-        store: &Inner,
-        (space, key): (Space, &Bytes),
+        store: &StoreInner,
+        (space, key): (Namespace, &Bytes),
         copy: &Object,
     ) -> Result<Option<Bytes>, StoreError> {
         if !record::is_worth_amending(copy) {
             return Ok(None);
         }
-        let stored = self.stored(store, space, key)?;
-        Ok(stored.and_then(|stored| record::placed(key, &stored)?.amended_to(key, copy)))
+        let stored = self.stored_entry(store, space, key)?;
+        Ok(stored
+            .and_then(|stored| record::decode_pointer_record(key, &stored)?.amended_to(key, copy)))
     }
 
-    pub(super) fn record(&mut self, key: Bytes, value: Bytes, is_new: bool) {
+    pub(super) fn put_record(&mut self, key: Bytes, value: Bytes, is_new: bool) {
         if is_new {
-            let keys = &mut self.keys[shard_of(Space::Records, &key)];
+            let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
             *keys = keys.wrapping_add(1);
         }
-        self.write(Space::Records, key, value);
+        self.write(Namespace::Records, key, value);
     }
 
     /// Removes a record, which must exist.
     pub(super) fn remove(&mut self, key: Bytes) {
-        let keys = &mut self.keys[shard_of(Space::Records, &key)];
+        let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
         *keys = keys.wrapping_sub(1);
-        self.write(Space::Records, key, Bytes::new());
+        self.write(Namespace::Records, key, Bytes::new());
     }
 
-    pub(super) fn write(&mut self, space: Space, key: Bytes, value: Bytes) {
-        let within = self.log.record(space, &key, &value);
+    pub(super) fn write(&mut self, space: Namespace, key: Bytes, value: Bytes) {
+        let value_offset = self.log.push_record(space, &key, &value);
         let entry = Entry::Record { space, key, value };
-        self.written.push((entry.clone(), within));
+        self.written.push((entry.clone(), value_offset));
         self.memtable.insert(entry);
     }
 
     /// Returns the hint totals for `target`, including the changes made by this group.
-    pub(super) fn totals(&mut self, store: &Inner, target: Uid) -> &mut HintTotals {
+    pub(super) fn hint_totals(&mut self, store: &StoreInner, target: Uid) -> &mut HintTotals {
         let before = || lock(&store.hints).get(&target).copied().unwrap_or_default();
         self.hints.entry(target).or_insert_with(before)
     }
 
-    pub(super) fn fact(&mut self, name: &str, value: Bytes) {
-        self.log.fact(name, &value);
-        self.written.push((Entry::Fact { name: name.to_owned(), value }, 0));
+    pub(super) fn put_node_metadata(&mut self, name: &str, value: Bytes) {
+        self.log.push_node_metadata(name, &value);
+        self.written.push((Entry::NodeMetadata { name: name.to_owned(), value }, 0));
     }
 }

@@ -4,7 +4,7 @@ use crate::shards::SHARDS;
 
 /// The progress of the current or most recent compaction, as reported to operators.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Compaction {
+pub struct CompactionProgress {
     /// Whether a compaction is in progress.
     pub running: bool,
     /// The start time of the current or most recent compaction, in Unix milliseconds. 0 if none has
@@ -24,7 +24,7 @@ pub struct Compaction {
     pub error: String,
 }
 
-impl Compaction {
+impl CompactionProgress {
     /// The total number of shard files to compact.
     pub const FILES: usize = SHARDS;
 }

@@ -1,13 +1,13 @@
 //! Drives a compaction on the checkpoint thread, one shard at a time and in small steps. Checkpoints
 //! take priority.
 
-use super::job::Answer;
-use super::state::Inner;
-use crate::disk::{Room, is_full};
+use super::job::Completion;
+use super::state::StoreInner;
+use crate::disk::{DiskSpace, is_full};
 use crate::error::StoreError;
 use crate::locks::lock;
 use crate::memtable::Memtable;
-use crate::shards::{Brought, Copy, DatabaseError, Merged, SHARDS, shard_name};
+use crate::shards::{DatabaseError, FlushTarget, MergedRecords, SHARDS, ShardCopy, shard_name};
 use kvd_runtime::clock;
 use std::io;
 use std::time::{Duration, Instant};
@@ -19,40 +19,40 @@ const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 /// One compaction step copies at most `STEP_BYTES_MAX`, and at most the write buffer size divided
 /// by `STEP_DIVISOR`. Steps are small because a checkpoint may have to wait for one.
 const STEP_BYTES_MAX: usize = 8 * 1024 * 1024;
-const STEP_PARTS: usize = 4;
+const STEP_DIVISOR: usize = 4;
 
 /// The interval between checks for whether the initial checkpoint has finished.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state of a running compaction. Each variant holds the earliest time of the next step.
 pub(super) enum Compactor {
     /// Waiting for the initial checkpoint, which avoids copying records that the memtables
     /// supersede.
-    Checkpoint(Answer<()>, Instant),
+    Checkpoint(Completion<()>, Instant),
     /// Copying a shard into a new file.
-    Copy(Copy, Instant),
+    Copy(ShardCopy, Instant),
 }
 
 /// The reason why a compaction cannot continue.
-enum Obstacle {
+enum CompactionError {
     /// The disk is full or the store is overloaded. The compaction is aborted without data loss.
-    GiveUp(String),
+    Aborted(String),
     /// The disk failed.
     Failed(DatabaseError),
 }
 
-impl From<DatabaseError> for Obstacle {
+impl From<DatabaseError> for CompactionError {
     fn from(error: DatabaseError) -> Self {
         match error {
             DatabaseError::Io(error) if is_full(&error) => {
-                Self::GiveUp("no space left on the disk".into())
+                Self::Aborted("no space left on the disk".into())
             }
             error => Self::Failed(error),
         }
     }
 }
 
-impl From<io::Error> for Obstacle {
+impl From<io::Error> for CompactionError {
     fn from(error: io::Error) -> Self {
         DatabaseError::Io(error).into()
     }
@@ -60,7 +60,7 @@ impl From<io::Error> for Obstacle {
 
 impl Compactor {
     /// Returns the earliest time at which the next step may run.
-    pub(super) fn due(&self) -> Instant {
+    pub(super) fn next_step_at(&self) -> Instant {
         match self {
             Self::Checkpoint(_, due) | Self::Copy(_, due) => *due,
         }
@@ -68,46 +68,51 @@ impl Compactor {
 
     /// Starts a compaction or runs its next step. Returns `None` when the compaction has finished
     /// or was aborted. An aborted compaction does not stop the store.
-    pub(super) fn go_on(before: Option<Self>, store: &Inner) -> Result<Option<Self>, StoreError> {
+    pub(super) fn advance(
+        before: Option<Self>,
+        store: &StoreInner,
+    ) -> Result<Option<Self>, StoreError> {
         let outcome = match before {
             None => {
-                let checkpoint = store.ask_for_checkpoint();
-                Ok(Some(Self::Checkpoint(checkpoint, clock::now() + LOOK_EVERY)))
+                let checkpoint = store.request_checkpoint();
+                Ok(Some(Self::Checkpoint(checkpoint, clock::now() + CHECKPOINT_POLL_INTERVAL)))
             }
             Some(Self::Checkpoint(mut checkpoint, _)) => match checkpoint.try_recv() {
                 Ok(Ok(())) => Self::begin(store, 0).map(Some),
-                Ok(Err(error)) => Err(Obstacle::GiveUp(error.to_string())),
+                Ok(Err(error)) => Err(CompactionError::Aborted(error.to_string())),
                 Err(TryRecvError::Empty) => {
-                    Ok(Some(Self::Checkpoint(checkpoint, clock::now() + LOOK_EVERY)))
+                    Ok(Some(Self::Checkpoint(checkpoint, clock::now() + CHECKPOINT_POLL_INTERVAL)))
                 }
-                Err(TryRecvError::Closed) => Err(Obstacle::GiveUp("the writer thread has exited".into())),
+                Err(TryRecvError::Closed) => {
+                    Err(CompactionError::Aborted("the writer thread has exited".into()))
+                }
             },
             Some(Self::Copy(copy, _)) if copy.is_complete() => Self::finish(copy, store),
             Some(Self::Copy(copy, _)) => Self::step(copy, store).map(Some),
         };
         match outcome {
             Ok(Some(compactor)) => return Ok(Some(compactor)),
-            Ok(None) => ended(store, String::new()),
-            Err(Obstacle::GiveUp(why)) => ended(store, why),
-            Err(Obstacle::Failed(error)) => return Err(store.stop(&error)),
+            Ok(None) => mark_ended(store, String::new()),
+            Err(CompactionError::Aborted(why)) => mark_ended(store, why),
+            Err(CompactionError::Failed(error)) => return Err(store.stop(&error)),
         }
         Ok(None)
     }
 
-    fn begin(store: &Inner, index: usize) -> Result<Self, Obstacle> {
+    fn begin(store: &StoreInner, index: usize) -> Result<Self, CompactionError> {
         let name = shard_name(index);
-        let needed = store.disk.used(&name)?;
-        is_room(store.disk.room(), needed, store.reserve.size()).map_err(|why| {
-            Obstacle::GiveUp(format!("not enough disk space to copy store/{name}: {why}"))
+        let needed = store.disk.allocated_bytes(&name)?;
+        check_free_space(store.disk.disk_space(), needed, store.reserve.size()).map_err(|why| {
+            CompactionError::Aborted(format!("not enough disk space to copy store/{name}: {why}"))
         })?;
-        Ok(Self::Copy(Copy::begin(&*store.disk, index)?, clock::now()))
+        Ok(Self::Copy(ShardCopy::begin(&*store.disk, index)?, clock::now()))
     }
 
-    fn step(mut copy: Copy, store: &Inner) -> Result<Self, Obstacle> {
-        let part = store.options.write_buffer_bytes / STEP_PARTS;
+    fn step(mut copy: ShardCopy, store: &StoreInner) -> Result<Self, CompactionError> {
+        let part = store.options.write_buffer_bytes / STEP_DIVISOR;
         let step_bytes = part.min(STEP_BYTES_MAX) as u64;
-        let room = is_room(store.disk.room(), 2 * step_bytes, store.reserve.size());
-        let copied = room.map_err(Obstacle::GiveUp);
+        let space = check_free_space(store.disk.disk_space(), 2 * step_bytes, store.reserve.size());
+        let copied = space.map_err(CompactionError::Aborted);
         match copied.and_then(|()| Ok(copy.step(&store.shards, step_bytes)?)) {
             Ok(bytes) => {
                 let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64);
@@ -115,20 +120,20 @@ impl Compactor {
                 store.compaction.send_modify(|compaction| compaction.ratio = ratio);
                 Ok(Self::Copy(copy, clock::now() + pause))
             }
-            Err(obstacle) => {
+            Err(failure) => {
                 copy.abandon(&*store.disk)?;
-                Err(obstacle)
+                Err(failure)
             }
         }
     }
 
     /// Replaces the old shard file with the new one, and starts compacting the next shard.
-    fn finish(copy: Copy, store: &Inner) -> Result<Option<Self>, Obstacle> {
+    fn finish(copy: ShardCopy, store: &StoreInner) -> Result<Option<Self>, CompactionError> {
         let index = copy.index();
         let name = shard_name(index);
-        let before = store.disk.used(&name)?;
+        let before = store.disk.allocated_bytes(&name)?;
         copy.finish(&store.shards, &*store.disk)?;
-        let after = store.disk.used(&name)?;
+        let after = store.disk.allocated_bytes(&name)?;
         store.compaction.send_modify(|compaction| {
             compaction.files_done += 1;
             compaction.bytes_before += before;
@@ -142,29 +147,29 @@ impl Compactor {
 
     /// Applies a memtable that has just been flushed to the new shard file too. `targets` tells
     /// where each shard stored its records.
-    pub(super) fn take_in(
+    pub(super) fn apply_flush(
         self,
-        store: &Inner,
+        store: &StoreInner,
         memtable: &Memtable,
-        brought: [Brought; SHARDS],
+        targets: [FlushTarget; SHARDS],
     ) -> Result<Option<Self>, StoreError> {
-        self.beside(store, |copy| copy.take_in(memtable, brought[copy.index()]))
+        self.update_copy(store, |copy| copy.apply_flush(memtable, targets[copy.index()]))
     }
 
     /// Applies records that have just been merged into shard `index` to the new shard file too.
-    pub(super) fn take_in_merged(
+    pub(super) fn apply_merge(
         self,
-        store: &Inner,
+        store: &StoreInner,
         index: usize,
-        merged: &Merged,
+        merged: &MergedRecords,
     ) -> Result<Option<Self>, StoreError> {
-        self.beside(store, |copy| copy.take_in_merged(index, merged))
+        self.update_copy(store, |copy| copy.apply_merge(index, merged))
     }
 
-    fn beside(
+    fn update_copy(
         self,
-        store: &Inner,
-        take_in: impl FnOnce(&mut Copy) -> Result<(), DatabaseError>,
+        store: &StoreInner,
+        update: impl FnOnce(&mut ShardCopy) -> Result<(), DatabaseError>,
     ) -> Result<Option<Self>, StoreError> {
         let (mut copy, due) = match self {
             Self::Copy(copy, due) => (copy, due),
@@ -172,29 +177,29 @@ impl Compactor {
             // immediately.
             Self::Checkpoint(done, _) => return Ok(Some(Self::Checkpoint(done, clock::now()))),
         };
-        match take_in(&mut copy).map_err(Obstacle::from) {
+        match update(&mut copy).map_err(CompactionError::from) {
             Ok(()) => Ok(Some(Self::Copy(copy, due))),
-            Err(Obstacle::Failed(error)) => Err(store.stop(&error)),
-            Err(Obstacle::GiveUp(why)) => {
+            Err(CompactionError::Failed(error)) => Err(store.stop(&error)),
+            Err(CompactionError::Aborted(why)) => {
                 copy.abandon(&*store.disk).map_err(|error| store.stop(&error))?;
-                ended(store, why);
+                mark_ended(store, why);
                 Ok(None)
             }
         }
     }
 
     /// Aborts the compaction because the store is closing.
-    pub(super) fn break_off(self, store: &Inner) {
+    pub(super) fn abort(self, store: &StoreInner) {
         if let Self::Copy(copy, _) = self {
             let _ = copy.abandon(&*store.disk); // startup removes any leftover
         }
-        ended(store, "the node was stopped".into());
+        mark_ended(store, "the node was stopped".into());
     }
 }
 
 /// Marks the compaction as ended. `error` is empty on success, and otherwise explains why it was
 /// aborted.
-fn ended(store: &Inner, error: String) {
+fn mark_ended(store: &StoreInner, error: String) {
     // Hold the lock so that a concurrent request starts a new compaction.
     let mut checkpoint = lock(&store.checkpoint);
     checkpoint.compact = false;
@@ -209,13 +214,13 @@ fn ended(store: &Inner, error: String) {
 
 /// Checks that the disk has `needed` bytes free in addition to the `headroom` required by the log
 /// and checkpoints. Succeeds if the free space is unknown.
-fn is_room(room: Room, needed: u64, kept: u64) -> Result<(), String> {
+fn check_free_space(space: DiskSpace, needed: u64, headroom: u64) -> Result<(), String> {
     const MIB: u64 = 1024 * 1024;
-    let needed = needed.saturating_add(kept);
-    if room.total_bytes == 0 || room.free_bytes >= needed {
+    let needed = needed.saturating_add(headroom);
+    if space.total_bytes == 0 || space.free_bytes >= needed {
         return Ok(());
     }
-    let (needed, free) = (needed.div_ceil(MIB), room.free_bytes / MIB);
+    let (needed, free) = (needed.div_ceil(MIB), space.free_bytes / MIB);
     Err(format!("{needed} MiB required, including headroom for the WAL, but only {free} MiB free"))
 }
 
@@ -224,11 +229,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_leaves_room_for_the_log_and_the_unknown_is_no_obstacle() {
-        let room = |free_bytes| Room { total_bytes: 1 << 40, free_bytes, ..Room::default() };
-        assert_eq!(is_room(room(300), 200, 100), Ok(()));
-        let why = is_room(room(299), 200, 100).unwrap_err();
+    fn space_check_includes_wal_headroom_and_passes_if_capacity_is_unknown() {
+        let space =
+            |free_bytes| DiskSpace { total_bytes: 1 << 40, free_bytes, ..DiskSpace::default() };
+        assert_eq!(check_free_space(space(300), 200, 100), Ok(()));
+        let why = check_free_space(space(299), 200, 100).unwrap_err();
         assert_eq!(why, "1 MiB required, including headroom for the WAL, but only 0 MiB free");
-        assert_eq!(is_room(Room::default(), 200, 100), Ok(()));
+        assert_eq!(check_free_space(DiskSpace::default(), 200, 100), Ok(()));
     }
 }

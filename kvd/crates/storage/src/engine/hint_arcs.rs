@@ -8,7 +8,7 @@ use crate::record;
 use crate::scan_chunk::ScanChunk;
 use bytes::Bytes;
 use kvd_core::health::arc::ARC_BITS;
-use kvd_core::health::lag::Kept;
+use kvd_core::health::lag::HintStats;
 use kvd_core::id::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,18 +19,18 @@ const ARCS_MAX: usize = 64 * 1024;
 
 /// Hint counts by target node and arc.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Arcs {
-    counted: BTreeMap<Uid, BTreeMap<u16, Kept>>,
+pub(super) struct ArcCounts {
+    counted: BTreeMap<Uid, BTreeMap<u16, HintStats>>,
     /// The total number of arcs in `counted`.
     len: usize,
     /// The target nodes that are not counted by arc because they exceeded [`ARCS_MAX`].
-    crowded: BTreeSet<Uid>,
-    progress: Progress,
+    untracked: BTreeSet<Uid>,
+    progress: ScanProgress,
 }
 
 /// The progress of the scan that counts the hints that existed at startup.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-enum Progress {
+enum ScanProgress {
     /// The scan has counted all hints for earlier target nodes, and the hints for this target up to
     /// and including this key.
     Through(Uid, Bytes),
@@ -41,36 +41,36 @@ enum Progress {
 
 /// The addition, removal or resizing of one hint.
 #[derive(Clone, Debug)]
-pub(super) struct Change {
+pub(super) struct HintChange {
     pub(super) hint_key: Bytes,
     pub(super) keys: i64,
     pub(super) bytes: i64,
     pub(super) now_ms: u64,
 }
 
-impl Arcs {
+impl ArcCounts {
     /// Creates empty counts, and schedules a scan if `totals` shows that hints already exist.
-    pub(super) fn of(totals: &BTreeMap<Uid, HintTotals>) -> Self {
-        let some = totals.values().any(|totals| totals.keys > 0);
-        let progress = some.then(|| Progress::before(totals, Bound::Unbounded));
+    pub(super) fn from_totals(totals: &BTreeMap<Uid, HintTotals>) -> Self {
+        let has_hints = totals.values().any(|totals| totals.keys > 0);
+        let progress = has_hints.then(|| ScanProgress::before(totals, Bound::Unbounded));
         Self { progress: progress.unwrap_or_default(), ..Self::default() }
     }
 
     /// Applies a committed change to the counts. A change beyond the scan position is skipped,
     /// because the scan will count that hint.
-    pub(super) fn change(&mut self, change: &Change) {
+    pub(super) fn apply(&mut self, change: &HintChange) {
         // Hint keys begin with the target's UID, so the hints of later targets also compare
         // greater.
         let beyond = |through: &Bytes| change.hint_key > *through;
-        if matches!(&self.progress, Progress::Through(_, through) if beyond(through)) {
+        if matches!(&self.progress, ScanProgress::Through(_, through) if beyond(through)) {
             return;
         }
         self.add(change);
     }
 
-    fn add(&mut self, change: &Change) {
+    fn add(&mut self, change: &HintChange) {
         let Some((target, token)) = parse_hint_key(&change.hint_key) else { return };
-        if self.crowded.contains(&target) {
+        if self.untracked.contains(&target) {
             return;
         }
         let arcs = self.counted.entry(target).or_default();
@@ -82,11 +82,11 @@ impl Arcs {
             if self.len >= ARCS_MAX {
                 self.len -= arcs.len();
                 self.counted.remove(&target);
-                self.crowded.insert(target);
+                self.untracked.insert(target);
                 return;
             }
             self.len += 1;
-            arcs.insert(arc, Kept { since_ms: change.now_ms, ..Kept::default() });
+            arcs.insert(arc, HintStats { since_ms: change.now_ms, ..HintStats::default() });
         }
         let kept = arcs.get_mut(&arc).expect("the arc exists or was just inserted");
         kept.keys = kept.keys.saturating_add_signed(change.keys);
@@ -99,56 +99,56 @@ impl Arcs {
 
     /// Returns the target node and the hint key after which the startup scan resumes, or `None` if
     /// the scan is complete.
-    pub(super) fn next(&self) -> Option<(Uid, Bytes)> {
+    pub(super) fn scan_position(&self) -> Option<(Uid, Bytes)> {
         match &self.progress {
-            Progress::Through(target, through) => Some((*target, through.clone())),
-            Progress::Done => None,
+            ScanProgress::Through(target, through) => Some((*target, through.clone())),
+            ScanProgress::Done => None,
         }
     }
 
     /// Counts the next chunk of hints for `target`. Returns whether the scan has more hints to
     /// count.
-    pub(super) fn count(
+    pub(super) fn count_chunk(
         &mut self,
         target: Uid,
         found: ScanChunk,
         totals: &BTreeMap<Uid, HintTotals>,
     ) -> bool {
         for (hint_key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {
-            self.add(&Change {
+            self.add(&HintChange {
                 keys: 1,
-                bytes: (hint_key.len() + record::length(hint_key, value)) as i64,
+                bytes: (hint_key.len() + record::full_length(hint_key, value)) as i64,
                 // Hints have no timestamp, so use the target's `since_ms` as a lower bound.
                 now_ms: totals.get(&target).map_or(0, |totals| totals.since_ms),
                 hint_key: hint_key.clone(),
             });
         }
         self.progress = match found.through {
-            Some(last) => Progress::Through(target, last),
-            None => Progress::before(totals, Bound::Excluded(target)),
+            Some(last) => ScanProgress::Through(target, last),
+            None => ScanProgress::before(totals, Bound::Excluded(target)),
         };
-        self.progress != Progress::Done
+        self.progress != ScanProgress::Done
     }
 
     /// Returns the hint counts by target node and arc. The result is empty until the startup scan
     /// is complete.
-    pub(super) fn counted(&self) -> BTreeMap<Uid, BTreeMap<u16, Kept>> {
+    pub(super) fn counted(&self) -> BTreeMap<Uid, BTreeMap<u16, HintStats>> {
         match self.progress {
-            Progress::Done => self.counted.clone(),
-            Progress::Through(..) => BTreeMap::new(),
+            ScanProgress::Done => self.counted.clone(),
+            ScanProgress::Through(..) => BTreeMap::new(),
         }
     }
 
     /// Removes the counts of target nodes that no longer have any hints.
-    pub(super) fn keep_only(&mut self, totals: &BTreeMap<Uid, HintTotals>) {
-        let some = |target: &Uid| totals.get(target).is_some_and(|totals| totals.keys > 0);
-        self.crowded.retain(some);
-        self.counted.retain(|target, _| some(target));
+    pub(super) fn retain_targets(&mut self, totals: &BTreeMap<Uid, HintTotals>) {
+        let has_hints = |target: &Uid| totals.get(target).is_some_and(|totals| totals.keys > 0);
+        self.untracked.retain(has_hints);
+        self.counted.retain(|target, _| has_hints(target));
         self.len = self.counted.values().map(BTreeMap::len).sum();
     }
 }
 
-impl Progress {
+impl ScanProgress {
     /// Returns the scan position just before the hints of the first target node in the range that
     /// starts at `after`.
     fn before(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
@@ -163,58 +163,59 @@ impl Progress {
 mod tests {
     use super::*;
     use crate::engine::hint_totals::hint_key;
-    use crate::record::stored_place;
+    use crate::record::stored_key_from_parts;
     use kvd_core::id::KeyspaceId;
     use proto_base::token::Token;
 
-    fn change(target: u128, arc: u128, name: &str, keys: i64, now_ms: u64) -> Change {
+    fn change(target: u128, arc: u128, name: &str, keys: i64, now_ms: u64) -> HintChange {
         let token = Token(arc << (128 - ARC_BITS));
-        let stored = stored_place(token, KeyspaceId(1), name.as_bytes());
+        let stored = stored_key_from_parts(token, KeyspaceId(1), name.as_bytes());
         let hint_key = hint_key(Uid(target), &stored);
-        Change { hint_key, keys, bytes: keys * 10, now_ms }
+        HintChange { hint_key, keys, bytes: keys * 10, now_ms }
     }
 
     #[test]
-    fn an_arc_is_behind_since_it_was_last_empty() {
-        let mut arcs = Arcs::default();
-        arcs.change(&change(1, 7, "a", 1, 100));
-        arcs.change(&change(1, 7, "b", 1, 200));
-        arcs.change(&change(1, 8, "c", 1, 300));
-        let kept = |keys, since_ms| Kept { keys, bytes: keys * 10, since_ms, ..Kept::default() };
+    fn arc_timestamp_resets_when_the_arc_becomes_empty() {
+        let mut arcs = ArcCounts::default();
+        arcs.apply(&change(1, 7, "a", 1, 100));
+        arcs.apply(&change(1, 7, "b", 1, 200));
+        arcs.apply(&change(1, 8, "c", 1, 300));
+        let kept =
+            |keys, since_ms| HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() };
         assert_eq!(arcs.counted[&Uid(1)], [(7, kept(2, 100)), (8, kept(1, 300))].into());
-        arcs.change(&change(1, 7, "a", -1, 0));
+        arcs.apply(&change(1, 7, "a", -1, 0));
         assert_eq!(arcs.counted[&Uid(1)][&7], kept(1, 100));
-        arcs.change(&change(1, 7, "b", -1, 0));
-        arcs.change(&change(1, 7, "a", 1, 400));
+        arcs.apply(&change(1, 7, "b", -1, 0));
+        arcs.apply(&change(1, 7, "a", 1, 400));
         assert_eq!(arcs.counted[&Uid(1)][&7], kept(1, 400));
         assert_eq!(arcs.len, 2);
     }
 
     #[test]
-    fn what_is_not_counted_yet_is_left_to_be_found() {
-        let mut arcs = Arcs {
-            progress: Progress::Through(Uid(1), change(1, 500, "m", 1, 0).hint_key),
-            ..Arcs::default()
+    fn changes_beyond_the_scan_position_are_ignored() {
+        let mut arcs = ArcCounts {
+            progress: ScanProgress::Through(Uid(1), change(1, 500, "m", 1, 0).hint_key),
+            ..ArcCounts::default()
         };
-        arcs.change(&change(1, 400, "a", 1, 5));
-        arcs.change(&change(1, 600, "a", 1, 5));
-        arcs.change(&change(2, 1, "a", 1, 5));
+        arcs.apply(&change(1, 400, "a", 1, 5));
+        arcs.apply(&change(1, 600, "a", 1, 5));
+        arcs.apply(&change(2, 1, "a", 1, 5));
         assert!(!arcs.counted.contains_key(&Uid(2)));
         assert_eq!(arcs.counted[&Uid(1)].keys().collect::<Vec<_>>(), [&400]);
     }
 
     #[test]
-    fn a_node_beyond_the_bound_is_not_counted_and_costs_the_others_nothing() {
-        let mut arcs = Arcs::default();
+    fn target_over_the_arc_limit_is_untracked_without_affecting_others() {
+        let mut arcs = ArcCounts::default();
         for target in 0..64 {
-            (0..1024).for_each(|arc| arcs.change(&change(target, arc, "a", 1, 5)));
+            (0..1024).for_each(|arc| arcs.apply(&change(target, arc, "a", 1, 5)));
         }
-        arcs.change(&change(99, 1, "a", 1, 5));
-        assert!(arcs.crowded.contains(&Uid(99)) && arcs.len == ARCS_MAX);
-        let some = HintTotals { keys: 1, ..HintTotals::default() };
-        arcs.keep_only(&[(Uid(3), some)].into());
-        assert_eq!((arcs.len, arcs.crowded.len()), (1024, 0));
-        arcs.change(&change(99, 1, "a", 1, 5));
+        arcs.apply(&change(99, 1, "a", 1, 5));
+        assert!(arcs.untracked.contains(&Uid(99)) && arcs.len == ARCS_MAX);
+        let has_hints = HintTotals { keys: 1, ..HintTotals::default() };
+        arcs.retain_targets(&[(Uid(3), has_hints)].into());
+        assert_eq!((arcs.len, arcs.untracked.len()), (1024, 0));
+        arcs.apply(&change(99, 1, "a", 1, 5));
         assert_eq!(arcs.counted[&Uid(99)].len(), 1);
     }
 }

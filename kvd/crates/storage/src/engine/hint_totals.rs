@@ -9,7 +9,7 @@ use proto_base::token::Token;
 use std::collections::BTreeMap;
 
 /// The name prefix of the node metadata entries that store the hint totals of each target node.
-const FACT: &str = "hints/";
+const ENTRY_PREFIX: &str = "hints/";
 
 /// Totals of the hints stored for one target node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -28,25 +28,25 @@ pub struct HintTotals {
 
 impl HintTotals {
     /// Returns whether the target has no hints and no recorded overflow.
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.keys == 0 && !self.overflowed
     }
 }
 
 /// Returns the name and value of the node metadata entry that stores `totals`.
-pub(super) fn fact_of(target: Uid, totals: HintTotals) -> (String, Bytes) {
+pub(super) fn to_entry(target: Uid, totals: HintTotals) -> (String, Bytes) {
     let mut value = Vec::new();
-    if !totals.is_nothing() {
+    if !totals.is_empty() {
         value.put_u64(totals.keys);
         value.put_u64(totals.bytes);
         value.put_u64(totals.since_ms);
         value.put_u8(totals.overflowed.into());
     }
-    (format!("{FACT}{target}"), value.into())
+    (format!("{ENTRY_PREFIX}{target}"), value.into())
 }
 
-fn parse_fact(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
-    let target = u128::from_str_radix(name.strip_prefix(FACT)?, 16).ok()?;
+fn parse_entry(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
+    let target = u128::from_str_radix(name.strip_prefix(ENTRY_PREFIX)?, 16).ok()?;
     let totals = HintTotals {
         keys: value.try_get_u64().ok()?,
         bytes: value.try_get_u64().ok()?,
@@ -62,10 +62,11 @@ pub(super) fn load(
     shards: &Shards,
     newer: &Memtable,
 ) -> Result<BTreeMap<Uid, HintTotals>, DatabaseError> {
-    let mut facts: BTreeMap<String, Bytes> = shards.facts_from(FACT)?.into_iter().collect();
-    let newer = newer.facts.iter().filter(|(name, _)| name.starts_with(FACT));
-    facts.extend(newer.map(|(name, value)| (name.clone(), value.clone())));
-    Ok(facts.iter().filter_map(|(name, value)| parse_fact(name, value)).collect())
+    let mut entries: BTreeMap<String, Bytes> =
+        shards.node_metadata_with_prefix(ENTRY_PREFIX)?.into_iter().collect();
+    let newer = newer.node_metadata.iter().filter(|(name, _)| name.starts_with(ENTRY_PREFIX));
+    entries.extend(newer.map(|(name, value)| (name.clone(), value.clone())));
+    Ok(entries.iter().filter_map(|(name, value)| parse_entry(name, value)).collect())
 }
 
 /// Returns the key under which the hint for `target` and `stored_key` is stored.

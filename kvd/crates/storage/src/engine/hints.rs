@@ -1,17 +1,17 @@
 //! Storing, reading, dropping and counting hints.
 
 use super::hint_totals::{HintTotals, hint_key};
-use super::job::{Answer, Job};
-use super::state::{Inner, PAGE_BYTES_MAX};
+use super::job::{Completion, Job};
+use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::record;
 use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::shards::{DatabaseError, UID_BYTES};
-use crate::wal::Space;
+use crate::wal::Namespace;
 use bytes::Bytes;
-use kvd_core::health::lag::Kept;
+use kvd_core::health::lag::HintStats;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
@@ -23,23 +23,23 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// The number of hints that the startup scan counts in one step. Writes are blocked during a step.
-const COUNTED_AT_ONCE: usize = 256;
+const COUNT_PAGE_HINTS: usize = 256;
 
 impl Store {
     /// Stores `object` as a hint for `target`, merging it with any existing hint for the key.
     ///
     /// Completes when the hint is durable. Fails with [`StoreError::HintsFull`] and records an
     /// overflow if the target's hint storage is full.
-    pub fn keep_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Answer<()> {
+    pub fn store_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         let bytes = object.encoded_len();
-        self.inner.submit(Job::KeepHint { target, key, object, now_ms, synced }, bytes);
+        self.inner.submit(Job::StoreHint { target, key, object, now_ms, synced }, bytes);
         when_synced
     }
 
     /// Drops the hint for `target` and `key` after delivery, unless the hint no longer matches
     /// `digest`. Without a digest, the hint is dropped unconditionally.
-    pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Answer<()> {
+    pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::DropHint { target, key, digest, synced }, 0);
         when_synced
@@ -47,30 +47,30 @@ impl Store {
 
     /// Clears the overflow flag of `target`. Call this after anti-entropy has repaired everything
     /// that the target missed.
-    pub fn forget_overflow(&self, target: Uid) -> Answer<()> {
-        self.overflow(target, false)
+    pub fn clear_overflow(&self, target: Uid) -> Completion<()> {
+        self.set_overflow(target, false)
     }
 
     /// Sets the overflow flag of `target`. Call this before discarding undelivered hints, to record
     /// that the remaining hints are incomplete.
-    pub fn note_overflow(&self, target: Uid) -> Answer<()> {
-        self.overflow(target, true)
+    pub fn record_overflow(&self, target: Uid) -> Completion<()> {
+        self.set_overflow(target, true)
     }
 
-    fn overflow(&self, target: Uid, overflowed: bool) -> Answer<()> {
+    fn set_overflow(&self, target: Uid, overflowed: bool) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Overflow { target, overflowed, synced }, 0);
+        self.inner.submit(Job::SetOverflow { target, overflowed, synced }, 0);
         when_synced
     }
 
     /// Returns the hint stored for `target` and `key`, unless it is absent or corrupt.
     pub fn hint(&self, target: Uid, key: &Key) -> Result<Option<Object>, StoreError> {
-        self.inner.working()?;
+        self.inner.check_running()?;
         let stored_key = hint_key(target, &record::stored_key(key));
-        let found = self.inner.newest(Space::Hints, &stored_key);
+        let found = self.inner.latest_record(Namespace::Hints, &stored_key);
         let found = found.map_err(|error| self.inner.stop(&error))?;
         Ok(found
-            .map(|bytes| self.inner.decode_or_damaged(&stored_key, bytes))
+            .map(|bytes| self.inner.decode_or_empty_partial(&stored_key, bytes))
             .filter(|it| !it.is_partial()))
     }
 
@@ -83,16 +83,16 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
     ) -> Result<Vec<(Key, Object)>, StoreError> {
-        self.inner.working()?;
+        self.inner.check_running()?;
         let mut start = match after {
             None => target.to_bytes().to_vec(),
             Some(key) => [&hint_key(target, &record::stored_key(key))[..], &[0]].concat(),
         };
         loop {
             let find = || self.inner.scan_hints(target, &start, limit);
-            let found = self.inner.with_records(find, false);
+            let found = self.inner.resolve_scan(find, false);
             let found = found.map_err(|error| self.inner.stop(&error))?;
-            let next = found.next();
+            let next = found.next_start();
             let page: Vec<_> = found
                 .records
                 .into_iter()
@@ -100,7 +100,7 @@ impl Store {
                 .filter_map(|(stored_key, value)| {
                     let (_, keyspace, key) = record::parse_key(stored_key.get(UID_BYTES..)?)?;
                     let key = Key::new(keyspace, Bytes::copy_from_slice(key)).ok()?;
-                    Some((key, self.inner.decode_or_damaged(&stored_key, value)))
+                    Some((key, self.inner.decode_or_empty_partial(&stored_key, value)))
                 })
                 .collect();
             match next {
@@ -114,7 +114,7 @@ impl Store {
     /// Returns when a hint for `target` was last rejected or discarded. Returns the time at which
     /// the store was opened if that has not happened since.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
-        lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened)
+        lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened_at)
     }
 
     /// Returns the hint totals of each target node.
@@ -124,7 +124,7 @@ impl Store {
 
     /// Counts the next page of the hints that existed at startup. The result tells whether more
     /// pages remain.
-    pub fn count_hints(&self) -> Answer<bool> {
+    pub fn count_hints(&self) -> Completion<bool> {
         let (done, when_done) = oneshot::channel();
         self.inner.submit(Job::CountHints { done }, 0);
         when_done
@@ -132,24 +132,26 @@ impl Store {
 
     /// Returns the hint totals of each target node, and its hint counts by arc of the ring. A
     /// target whose hints have not been counted by arc yet has no arcs.
-    pub fn hint_arcs(&self) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, Kept>>) {
+    pub fn hint_arcs(
+        &self,
+    ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
         let totals = lock(&self.inner.hints);
         let counted = lock(&self.inner.arcs).counted();
         (totals.clone(), counted)
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Counts the next page of the hints that existed at startup, and returns whether more pages
     /// remain. The writer calls this between commit groups, so the hints cannot change
     /// concurrently.
-    pub(super) fn count_page(&self) -> Result<bool, StoreError> {
-        let Some((target, through)) = lock(&self.arcs).next() else { return Ok(false) };
+    pub(super) fn count_hint_page(&self) -> Result<bool, StoreError> {
+        let Some((target, through)) = lock(&self.arcs).scan_position() else { return Ok(false) };
         let after = [&through[..], &[0]].concat();
-        let found = self.scan_hints(target, &after, COUNTED_AT_ONCE);
+        let found = self.scan_hints(target, &after, COUNT_PAGE_HINTS);
         let found = found.map_err(|error| self.stop(&error))?;
         let totals = lock(&self.hints);
-        Ok(lock(&self.arcs).count(target, found, &totals))
+        Ok(lock(&self.arcs).count_chunk(target, found, &totals))
     }
 
     /// Scans up to about `limit` hints for `target`, beginning at the key `start`. Large hints are
@@ -162,9 +164,9 @@ impl Inner {
     ) -> Result<ScanChunk, DatabaseError> {
         let end = target.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
-        let (space, range, bounds) = (Space::Hints, (start, end), (limit, PAGE_BYTES_MAX));
+        let (space, range, bounds) = (Namespace::Hints, (start, end), (limit, PAGE_BYTES_MAX));
         let recent = read(&self.memtables).scan_chunk(space, range, ScanFilter::All, limit);
         let older = self.shards.scan_chunk(space, range, ScanFilter::All, bounds)?;
-        Ok(recent.over(older, Order::Ascending))
+        Ok(recent.merge_over(older, Order::Ascending))
     }
 }

@@ -1,14 +1,16 @@
 //! The jobs that the writer thread executes, and the results that it returns to callers.
 
 use crate::error::StoreError;
-use crate::record::{self, Place};
-use crate::wal::Space;
+use crate::record::{self, ValuePointer};
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::paxos::{Ask, Refused, Register};
+use kvd_core::paxos::{AcceptorRequest, BallotRejected, Register};
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{Action, Coordinated, Intent, Object, Outline, Rank, Seen};
+use kvd_core::version::object::{
+    AppliedWrite, CausalContext, Object, Outline, Rank, WriteAction, WriteIntent,
+};
 use kvd_core::version::vector::{Actor, Dot};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -22,7 +24,7 @@ pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 
 /// A client write, merged into the coordinator's copy and ready to be sent, though not synced yet.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedWrite {
     /// The encoded object, for the other replicas.
     pub encoded: Bytes,
     /// The encoded outline of the object, if that is sufficient for an up-to-date replica.
@@ -37,15 +39,20 @@ pub struct Prepared {
     /// For an increment, the resulting counter value as known to this replica.
     pub sum: Option<i64>,
     /// The causal context to return to the client.
-    pub context: Seen,
+    pub context: CausalContext,
 }
 
-impl Prepared {
-    pub(super) fn new(encoded: Bytes, done: &Coordinated, intent: &Intent, now_ms: u64) -> Self {
-        let is_add = matches!(intent.action, Action::Add(_));
+impl PreparedWrite {
+    pub(super) fn new(
+        encoded: Bytes,
+        done: &AppliedWrite,
+        intent: &WriteIntent,
+        now_ms: u64,
+    ) -> Self {
+        let is_add = matches!(intent.action, WriteAction::Add(_));
         Self {
             encoded,
-            outline: (intent.action == Action::Touch)
+            outline: (intent.action == WriteAction::Touch)
                 .then(|| record::outline_to_send(&done.object))
                 .flatten(),
             siblings: done.object.value_count(now_ms) as u32,
@@ -58,128 +65,128 @@ impl Prepared {
 }
 
 /// The outcome of one write in a batch.
-pub type Made = Result<Prepared, StoreError>;
+pub type PrepareResult = Result<PreparedWrite, StoreError>;
 
 /// The outcome of a Paxos request to a replica: the previous state of the register, or the reason
 /// for the rejection.
-pub type Decided = Result<Register, Refused>;
+pub type PaxosResult = Result<Register, BallotRejected>;
 
 /// Receives the result of an asynchronous store operation.
-pub type Answer<T> = oneshot::Receiver<Result<T, StoreError>>;
+pub type Completion<T> = oneshot::Receiver<Result<T, StoreError>>;
 
-pub(super) type Synced = oneshot::Sender<Result<(), StoreError>>;
+pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
 /// A queued job, with the permit for its share of the queue's memory limit.
-pub(super) type Queued = (Job, OwnedSemaphorePermit);
+pub(super) type QueuedJob = (Job, OwnedSemaphorePermit);
 
 /// A live record that garbage collection wants to rewrite to a new location in the log.
 #[derive(Clone)]
-pub(super) struct Moved {
-    pub(super) space: Space,
+pub(super) struct Relocation {
+    pub(super) space: Namespace,
     pub(super) key: Bytes,
-    pub(super) place: Place,
+    pub(super) location: ValuePointer,
     pub(super) record: Bytes,
     /// The store's flush count when the database was seen to point to this location. `None` if the
     /// pointer may be amended.
-    pub(super) as_of: Option<u64>,
+    pub(super) flush_count: Option<u64>,
 }
 
 pub(super) enum Job {
     Coordinate {
         key: Key,
-        intent: Intent,
+        intent: WriteIntent,
         /// The primary replica for which the write is stored as a hint, if this node coordinates it
         /// as a fallback.
-        stand_in_for: Option<Uid>,
+        fallback_for: Option<Uid>,
         now_ms: u64,
         fresh_actor: Actor,
-        prepared: oneshot::Sender<Result<Prepared, StoreError>>,
-        synced: Synced,
+        prepared: oneshot::Sender<Result<PreparedWrite, StoreError>>,
+        synced: CompletionSender,
     },
     /// Coordinates a batch of writes. This node must be a replica of every key.
     CoordinateAll {
-        writes: Vec<(Key, Intent, Actor)>,
+        writes: Vec<(Key, WriteIntent, Actor)>,
         now_ms: u64,
-        prepared: oneshot::Sender<Result<Vec<Made>, StoreError>>,
-        synced: Synced,
+        prepared: oneshot::Sender<Result<Vec<PrepareResult>, StoreError>>,
+        synced: CompletionSender,
     },
     Merge {
         objects: Vec<(Key, Object)>,
-        makes_whole: bool,
-        synced: Synced,
+        is_repair: bool,
+        synced: CompletionSender,
     },
     MergeOutline {
         key: Key,
         outline: Outline,
         merged: oneshot::Sender<Result<bool, StoreError>>,
-        synced: Synced,
+        synced: CompletionSender,
     },
     /// Applies a Paxos prepare or accept request to this node's replica of a register.
-    Decide {
+    Paxos {
         key: Key,
-        ask: Ask,
-        decided: oneshot::Sender<Result<Decided, StoreError>>,
-        synced: Synced,
+        request: AcceptorRequest,
+        decided: oneshot::Sender<Result<PaxosResult, StoreError>>,
+        synced: CompletionSender,
     },
-    ForgetBallots {
+    RaiseBallotFloor {
         through: u64,
-        synced: Synced,
+        synced: CompletionSender,
     },
-    Reap {
+    Remove {
         key: Key,
         digest: Digest,
         only_tombstone: bool,
-        synced: Synced,
+        synced: CompletionSender,
     },
     /// Marks a key's old actors, or completes the retirement that all members have `confirmed`.
     Retire {
         key: Key,
         confirmed: Option<Digest>,
-        synced: Synced,
+        synced: CompletionSender,
     },
-    KeepHint {
+    StoreHint {
         target: Uid,
         key: Key,
         object: Object,
         now_ms: u64,
-        synced: Synced,
+        synced: CompletionSender,
     },
     DropHint {
         target: Uid,
         key: Key,
         digest: Option<Digest>,
-        synced: Synced,
+        synced: CompletionSender,
     },
-    Overflow {
+    SetOverflow {
         target: Uid,
         /// Whether the target has missed writes that its hints do not cover.
         overflowed: bool,
-        synced: Synced,
+        synced: CompletionSender,
     },
-    Fact {
+    PutNodeMetadata {
         name: String,
         value: Vec<u8>,
-        synced: Synced,
+        synced: CompletionSender,
     },
     /// Rewrites each of these records, unless it has been overwritten or removed since it was read.
-    Move {
-        moved: Vec<Moved>,
-        done: Synced,
+    Relocate {
+        relocations: Vec<Relocation>,
+        done: CompletionSender,
     },
-    ShowDamage {
+    ExposeCorruption {
         key: Key,
-        synced: Synced,
+        synced: CompletionSender,
     },
     CountHints {
         done: oneshot::Sender<Result<bool, StoreError>>,
     },
     Checkpoint {
-        done: Synced,
+        done: CompletionSender,
     },
 }
 
 impl Job {
-    pub(super) fn refuse(self, error: StoreError) {
+    pub(super) fn reject(self, error: StoreError) {
         match self {
             Self::Coordinate { prepared, synced, .. } => {
                 let _ = prepared.send(Err(error.clone())); // the caller may have stopped waiting
@@ -189,7 +196,7 @@ impl Job {
                 let _ = prepared.send(Err(error.clone()));
                 let _ = synced.send(Err(error));
             }
-            Self::Decide { decided, synced, .. } => {
+            Self::Paxos { decided, synced, .. } => {
                 let _ = decided.send(Err(error.clone()));
                 let _ = synced.send(Err(error));
             }
@@ -201,15 +208,15 @@ impl Job {
                 let _ = done.send(Err(error));
             }
             Self::Merge { synced, .. }
-            | Self::ForgetBallots { synced, .. }
-            | Self::Reap { synced, .. }
+            | Self::RaiseBallotFloor { synced, .. }
+            | Self::Remove { synced, .. }
             | Self::Retire { synced, .. }
-            | Self::KeepHint { synced, .. }
+            | Self::StoreHint { synced, .. }
             | Self::DropHint { synced, .. }
-            | Self::Overflow { synced, .. }
-            | Self::Fact { synced, .. }
-            | Self::Move { done: synced, .. }
-            | Self::ShowDamage { synced, .. }
+            | Self::SetOverflow { synced, .. }
+            | Self::PutNodeMetadata { synced, .. }
+            | Self::Relocate { done: synced, .. }
+            | Self::ExposeCorruption { synced, .. }
             | Self::Checkpoint { done: synced } => {
                 let _ = synced.send(Err(error));
             }
@@ -218,7 +225,7 @@ impl Job {
 }
 
 /// Sends the same outcome to every caller.
-pub(super) fn answer_all(callers: Vec<Synced>, outcome: &Result<(), StoreError>) {
+pub(super) fn notify_all(callers: Vec<CompletionSender>, outcome: &Result<(), StoreError>) {
     for caller in callers {
         let _ = caller.send(outcome.clone()); // the caller may have stopped waiting
     }

@@ -2,9 +2,9 @@
 
 use super::store::Store;
 use crate::error::StoreError;
-use crate::record::{self, Derived};
-use crate::scan_chunk::{LOOKS_MAX, ScanFilter};
-use crate::wal::Space;
+use crate::record::{self, RecordSummary};
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanFilter};
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
@@ -15,22 +15,22 @@ const DIGESTS_MAX: usize = 4096;
 
 /// A page of the record digests in one Merkle leaf.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Digests {
+pub struct DigestPage {
     /// Each key and its digest, in key order.
     pub records: Vec<(Bytes, Digest)>,
     /// Whether the leaf has more records after the last one in this page.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 /// The state of a key's record, as relevant to tombstone collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Left {
+pub enum RecordState {
     /// The key has no record.
-    Nothing,
+    Absent,
     /// The record is intact and has no live value.
     Tombstone(Digest),
     /// The record has a live value, or is corrupt or partial.
-    More,
+    Retained,
 }
 
 impl Store {
@@ -38,18 +38,22 @@ impl Store {
     /// and must not overlap.
     ///
     /// The tree reflects the last checkpoint, so request a checkpoint before comparing hashes.
-    pub fn sums(&self, keyspace: KeyspaceId, spans: &[Span]) -> Result<Vec<u128>, StoreError> {
-        self.inner.working()?;
-        let mut sums = Vec::with_capacity(spans.len());
+    pub fn merkle_hashes(
+        &self,
+        keyspace: KeyspaceId,
+        spans: &[Span],
+    ) -> Result<Vec<u128>, StoreError> {
+        self.inner.check_running()?;
+        let mut hashes = Vec::with_capacity(spans.len());
         // Read adjacent spans with a single range scan.
         for run in spans.chunk_by(|span, next| span.end() == next.first) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let whole = Span { first: first.first, leaves: last.end() - first.first };
             let leaves = self.inner.shards.leaves(keyspace.0, whole);
             let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
-            sums.extend(merkle::sums(run, leaves));
+            hashes.extend(merkle::span_hashes(run, leaves));
         }
-        Ok(sums)
+        Ok(hashes)
     }
 
     /// Returns a page of the current digests of a keyspace's records in one Merkle leaf.
@@ -59,22 +63,22 @@ impl Store {
     pub fn digests(
         &self,
         keyspace: KeyspaceId,
-        place: u32,
+        leaf_index: u32,
         (after, through): (Option<&Key>, Option<&Key>),
-    ) -> Result<Digests, StoreError> {
-        self.inner.working()?;
-        let (first, last) = Span { first: place, leaves: 1 }.tokens();
+    ) -> Result<DigestPage, StoreError> {
+        self.inner.check_running()?;
+        let (first, last) = Span { first: leaf_index, leaves: 1 }.tokens();
         let end = through.map(record::stored_key);
         let mut start = match after {
             Some(key) => [&record::stored_key(key)[..], &[0]].concat(),
             None => first.to_bytes().to_vec(),
         };
-        let mut page = Digests::default();
+        let mut page = DigestPage::default();
         loop {
-            let wanted = ScanFilter::Prefix(keyspace, b"");
-            let found = self.inner.stored_in((&start, last), wanted, DIGESTS_MAX);
+            let filter = ScanFilter::Prefix(keyspace, b"");
+            let found = self.inner.scan_stored((&start, last), filter, DIGESTS_MAX);
             let found = found.map_err(|error| self.inner.stop(&error))?;
-            let next = found.next();
+            let next = found.next_start();
             for (stored_key, value) in found.records {
                 if end.as_ref().is_some_and(|end| stored_key[..] > end[..]) {
                     return Ok(page);
@@ -84,11 +88,11 @@ impl Store {
                     continue;
                 }
                 if page.records.len() >= DIGESTS_MAX {
-                    page.more = true;
+                    page.has_more = true;
                     return Ok(page);
                 }
                 let key = Bytes::copy_from_slice(key);
-                page.records.push((key, record::derive(&stored_key, &value).digest));
+                page.records.push((key, record::summarize(&stored_key, &value).digest));
             }
             match next {
                 Some(next) => start = next,
@@ -99,23 +103,23 @@ impl Store {
 
     /// Rebuilds the given leaves of a keyspace's Merkle tree from the records. Returns the number
     /// of leaves that were wrong.
-    pub fn set_leaves_right(
+    pub fn rebuild_leaves(
         &self,
         keyspace: KeyspaceId,
-        places: &[u32],
+        leaf_indexes: &[u32],
     ) -> Result<u64, StoreError> {
-        self.inner.working()?;
-        let done = self.inner.shards.rebuild_leaves(keyspace.0, places);
+        self.inner.check_running()?;
+        let done = self.inner.shards.rebuild_leaves(keyspace.0, leaf_indexes);
         done.map_err(|error| self.inner.stop(&error))
     }
 
     /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after
     /// `after` or at the first key. An empty page marks the end.
     pub fn tombstones(&self, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, StoreError> {
-        self.inner.working()?;
+        self.inner.check_running()?;
         let start =
             after.map_or_else(Vec::new, |key| [&record::stored_key(key)[..], &[0]].concat());
-        let found = self.inner.shards.tombstones(&start, limit.min(LOOKS_MAX));
+        let found = self.inner.shards.tombstones(&start, limit.min(EXAMINED_RECORDS_MAX));
         let found = found.map_err(|error| self.inner.stop(&error))?;
         let key = |stored: &Bytes| {
             let (_, keyspace, key) = record::parse_key(stored)?;
@@ -131,68 +135,72 @@ impl Store {
     /// The result reflects the last checkpoint. A key may have been overwritten or deleted since
     /// then, so these are only candidates. Base any decision on [`Store::expiry`] or
     /// [`Store::record_state`].
-    pub fn ended(
+    pub fn expired_keys(
         &self,
         after: Option<&(u64, Key)>,
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<(u64, Key)>, StoreError> {
-        self.ended_from(0, after, now_ms, limit)
+        self.expired_keys_from(0, after, now_ms, limit)
     }
 
     /// Returns the same keys as [`Store::expired_keys`], but only those that expire at or after
     /// `from_ms`.
-    pub fn ended_from(
+    pub fn expired_keys_from(
         &self,
         from_ms: u64,
         after: Option<&(u64, Key)>,
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<(u64, Key)>, StoreError> {
-        self.inner.working()?;
-        let after = after.map(|(ended_ms, key)| (*ended_ms, record::stored_key(key)));
+        self.inner.check_running()?;
+        let after = after.map(|(expiry_ms, key)| (*expiry_ms, record::stored_key(key)));
         let after = after.or_else(|| (from_ms > 0).then(|| (from_ms, Vec::new())));
-        let found = self.inner.shards.ended(after, now_ms, limit.min(LOOKS_MAX));
+        let found = self.inner.shards.expired_keys(after, now_ms, limit.min(EXAMINED_RECORDS_MAX));
         let found = found.map_err(|error| self.inner.stop(&error))?;
-        let key = |(ended_ms, stored): &(u64, Bytes)| {
+        let key = |(expiry_ms, stored): &(u64, Bytes)| {
             let (_, keyspace, key) = record::parse_key(stored)?;
-            Some((*ended_ms, Key::new(keyspace, Bytes::copy_from_slice(key)).ok()?))
+            Some((*expiry_ms, Key::new(keyspace, Bytes::copy_from_slice(key)).ok()?))
         };
         Ok(found.iter().filter_map(key).collect())
     }
 
     /// Returns the state of a key's record at `now_ms`, which determines whether it can be
     /// collected. Does not read any value.
-    pub fn left(&self, key: &Key, now_ms: u64) -> Result<Left, StoreError> {
-        let Some(derived) = self.derived(key)? else { return Ok(Left::Nothing) };
-        Ok(if derived.is_over(now_ms) { Left::Tombstone(derived.digest) } else { Left::More })
+    pub fn record_state(&self, key: &Key, now_ms: u64) -> Result<RecordState, StoreError> {
+        let Some(summary) = self.record_summary(key)? else { return Ok(RecordState::Absent) };
+        Ok(if summary.is_deleted_or_expired(now_ms) {
+            RecordState::Tombstone(summary.digest)
+        } else {
+            RecordState::Retained
+        })
     }
 
     /// Returns the expiry time and digest of a key's current record. Returns `None` unless every
     /// sibling is a value with an expiry, because a tombstone does not expire and may be much newer
     /// than its sibling values.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
-        let derived = self.derived(key)?.filter(|derived| !derived.has_tombstone);
-        Ok(derived.and_then(|derived| Some((derived.ends_ms?, derived.digest))))
+        let summary = self.record_summary(key)?.filter(|summary| !summary.has_tombstone);
+        Ok(summary.and_then(|summary| Some((summary.expiry_ms?, summary.digest))))
     }
 
     /// Returns the [horizon](kvd_core::version::object::Outline::horizon_ms) and digest of a key's
     /// current record.
     pub fn horizon(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
-        Ok(self.derived(key)?.map(|derived| (derived.horizon_ms, derived.digest)))
+        Ok(self.record_summary(key)?.map(|summary| (summary.horizon_ms, summary.digest)))
     }
 
-    fn derived(&self, key: &Key) -> Result<Option<Derived>, StoreError> {
-        self.inner.working()?;
+    fn record_summary(&self, key: &Key) -> Result<Option<RecordSummary>, StoreError> {
+        self.inner.check_running()?;
         let stored_key = record::stored_key(key);
-        let stored = self.inner.stored(Space::Records, &stored_key);
+        let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
         let stored = stored.map_err(|error| self.inner.stop(&error))?;
-        Ok(stored.map(|stored| record::derive(&stored_key, &stored)))
+        Ok(stored.map(|stored| record::summarize(&stored_key, &stored)))
     }
 
     /// Returns the number of stored tombstones as of the last checkpoint.
     pub fn tombstone_count(&self) -> Result<u64, StoreError> {
-        self.inner.working()?;
+        self.inner.check_running()?;
         self.inner.shards.tombstone_count().map_err(|error| self.inner.stop(&error))
     }
 }

@@ -1,8 +1,8 @@
 //! The store's part in actor retirement: it tracks the keys that need one, and applies each step.
 
 use super::batch::Batch;
-use super::job::{Answer, Job};
-use super::state::Inner;
+use super::job::{Completion, Job};
+use super::state::StoreInner;
 use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::lock;
@@ -21,27 +21,27 @@ impl Store {
     /// Removes and returns the keys that have become candidates for actor retirement since the last
     /// call.
     pub fn take_retirement_candidates(&self) -> Vec<Key> {
-        std::mem::take(&mut *lock(&self.inner.retirable)).into_iter().collect()
+        std::mem::take(&mut *lock(&self.inner.retirement_candidates)).into_iter().collect()
     }
 
     /// Makes `key` a candidate for retirement if this copy of it needs one.
-    pub fn note_for_retirement(&self, key: &Key, copy: &Object) {
-        note(&self.inner, key, copy);
+    pub fn add_retirement_candidate(&self, key: &Key, copy: &Object) {
+        add_candidate(&self.inner, key, copy);
     }
 
     /// Marks a key's old actors or, given the digest that all members have `confirmed`, removes them.
-    pub fn retire(&self, key: Key, confirmed: Option<Digest>) -> Answer<()> {
+    pub fn retire(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Retire { key, confirmed, synced }, 0);
         when_synced
     }
 }
 
-pub(super) fn note(store: &Inner, key: &Key, copy: &Object) {
+pub(super) fn add_candidate(store: &StoreInner, key: &Key, copy: &Object) {
     if !copy.needs_retirement() || key.keyspace().is_linearizable() {
         return;
     }
-    let mut candidates = lock(&store.retirable);
+    let mut candidates = lock(&store.retirement_candidates);
     if candidates.len() < CANDIDATES_MAX && !candidates.contains(key) {
         // Copy the key, because it may share the buffer of a large message.
         candidates.extend(Key::new(key.keyspace(), Bytes::copy_from_slice(key.bytes())).ok());
@@ -49,21 +49,21 @@ pub(super) fn note(store: &Inner, key: &Key, copy: &Object) {
 }
 
 pub(super) fn advance(
-    store: &Inner,
+    store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
     confirmed: Option<Digest>,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let Some(mut copy) = batch.current(store, &stored_key, |_| None)? else { return Ok(()) };
+    let Some(mut copy) = batch.current_object(store, &stored_key, |_| None)? else { return Ok(()) };
     let has_changed = match confirmed {
         None => copy.mark_for_retirement(),
         Some(digest) => copy.complete_retirement(digest.0),
     };
     if has_changed {
-        note(store, key, &copy);
+        add_candidate(store, key, &copy);
         let bytes = record::encode(&stored_key, &copy).into();
-        batch.record(stored_key, bytes, false);
+        batch.put_record(stored_key, bytes, false);
     }
     Ok(())
 }

@@ -1,16 +1,16 @@
 //! Paged scans over this node's records, for reading a keyspace and for verifying checksums.
 
-use super::state::{Inner, PAGE_BYTES_MAX};
+use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::read;
 use crate::record;
-use crate::scan_chunk::{LOOKS_MAX, ScanChunk, ScanFilter};
-use crate::wal::Space;
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
-use kvd_core::quorum::pages::Copied;
-use kvd_core::quorum::scan::{Page, Place, Range};
+use kvd_core::quorum::pages::PageEntry;
+use kvd_core::quorum::scan::{Page, Range, ScanPosition};
 use kvd_core::repair::merkle::Span;
 use kvd_core::version::object::Outline;
 use proto_base::token::Token;
@@ -19,13 +19,13 @@ use std::ops::Bound;
 
 /// The result of verifying the checksums of one page of records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Proven {
+pub struct VerifiedPage {
     /// The number of records verified.
     pub records: u64,
     /// The total size of the verified records, in bytes.
     pub bytes: u64,
     /// The stored keys of the records that are corrupt or partial.
-    pub bad: Vec<Bytes>,
+    pub corrupt_keys: Vec<Bytes>,
     /// The stored key at which the next page starts, or `None` if this is the last page.
     pub next: Option<Vec<u8>>,
 }
@@ -37,14 +37,14 @@ impl Store {
     pub fn scan(
         &self,
         keyspace: KeyspaceId,
-        from: &Place,
+        from: &ScanPosition,
         to: Token,
         prefix: &[u8],
         limit: usize,
     ) -> Result<Page, StoreError> {
-        let found = self.find((keyspace, from, to), prefix, limit, false)?;
-        let object = |key: &Bytes, value| self.inner.decode_or_damaged(key, value);
-        Ok(page(found, (keyspace, to), limit, object))
+        let found = self.scan_records((keyspace, from, to), prefix, limit, false)?;
+        let object = |key: &Bytes, value| self.inner.decode_or_empty_partial(key, value);
+        Ok(build_page(found, (keyspace, to), limit, object))
     }
 
     /// Scans like [`Store::scan`], but returns only the outlines of large copies and does not read
@@ -52,30 +52,32 @@ impl Store {
     pub fn scan_outlined(
         &self,
         keyspace: KeyspaceId,
-        from: &Place,
+        from: &ScanPosition,
         to: Token,
         prefix: &[u8],
         limit: usize,
-    ) -> Result<Page<Copied>, StoreError> {
-        let found = self.find((keyspace, from, to), prefix, limit, true)?;
-        Ok(page(found, (keyspace, to), limit, |key, value| self.inner.copied(key, value, true)))
+    ) -> Result<Page<PageEntry>, StoreError> {
+        let found = self.scan_records((keyspace, from, to), prefix, limit, true)?;
+        Ok(build_page(found, (keyspace, to), limit, |key, value| {
+            self.inner.decode_copy(key, value, true)
+        }))
     }
 
-    fn find(
+    fn scan_records(
         &self,
-        (keyspace, from, to): (KeyspaceId, &Place, Token),
+        (keyspace, from, to): (KeyspaceId, &ScanPosition, Token),
         prefix: &[u8],
         limit: usize,
         outlines: bool,
     ) -> Result<ScanChunk, StoreError> {
-        self.inner.working()?;
-        let mut start = record::stored_place(from.0, keyspace, &from.1);
+        self.inner.check_running()?;
+        let mut start = record::stored_key_from_parts(from.0, keyspace, &from.1);
         if !from.1.is_empty() {
             start.push(0); // start after this key
         }
-        let wanted = ScanFilter::Prefix(keyspace, prefix);
-        let find = || self.inner.stored_in((&start, to), wanted, limit.max(1));
-        let found = self.inner.with_records(find, outlines);
+        let filter = ScanFilter::Prefix(keyspace, prefix);
+        let find = || self.inner.scan_stored((&start, to), filter, limit.max(1));
+        let found = self.inner.resolve_scan(find, outlines);
         found.map_err(|error| self.inner.stop(&error))
     }
 
@@ -88,30 +90,30 @@ impl Store {
         (token, range): (Token, &Range),
         outlines: bool,
         limit: usize,
-    ) -> Result<Page<Copied>, StoreError> {
-        self.inner.working()?;
+    ) -> Result<Page<PageEntry>, StoreError> {
+        self.inner.check_running()?;
         if range.is_empty() {
             return Ok(Page::default());
         }
-        let [low, high] =
-            [&range.low, &range.high].map(|key| record::stored_place(token, keyspace, key));
-        let how = (range.order, outlines);
-        let found = self.inner.records_of_group((&low, &high), how, limit.max(1));
+        let [low, high] = [&range.low, &range.high]
+            .map(|key| record::stored_key_from_parts(token, keyspace, key));
+        let mode = (range.order, outlines);
+        let found = self.inner.scan_key_group((&low, &high), mode, limit.max(1));
         let found = found.map_err(|error| self.inner.stop(&error))?;
-        let copied = |key: &Bytes, value| self.inner.copied(key, value, outlines);
-        Ok(page(found, (keyspace, token), limit, copied))
+        let copied = |key: &Bytes, value| self.inner.decode_copy(key, value, outlines);
+        Ok(build_page(found, (keyspace, token), limit, copied))
     }
 
     /// Returns a token up to which the keyspace is known to have no records after `from`. Returns
     /// `from` itself if no such gap is known.
-    pub fn nothing_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
-        self.inner.working()?;
+    pub fn empty_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
+        self.inner.check_running()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let range = (&next.to_bytes()[..], Bound::Unbounded);
-        let wanted = ScanFilter::Prefix(keyspace, b"");
+        let filter = ScanFilter::Prefix(keyspace, b"");
         let recent =
-            read(&self.inner.memtables).scan_chunk(Space::Records, range, wanted, 1).through;
+            read(&self.inner.memtables).scan_chunk(Namespace::Records, range, filter, 1).through;
         // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
         let in_runs = self.inner.shards.next_in_runs(keyspace, &next.to_bytes());
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
@@ -119,54 +121,61 @@ impl Store {
         let leaf = leaf.map_err(|error| self.inner.stop(&error))?;
         let leaf = leaf.map(|first| Span { first, leaves: 1 }.token());
         let token = |key: Bytes| record::parse_key(&key).map(|(token, ..)| token);
-        let beside = recent.into_iter().chain(in_runs).filter_map(token);
-        let there = leaf.into_iter().chain(beside).min();
-        Ok(there.map_or(Token(u128::MAX), |there| Token(there.0.saturating_sub(1)).max(from)))
+        let unindexed = recent.into_iter().chain(in_runs).filter_map(token);
+        let first_token = leaf.into_iter().chain(unindexed).min();
+        Ok(first_token.map_or(Token(u128::MAX), |first_token| {
+            Token(first_token.0.saturating_sub(1)).max(from)
+        }))
     }
 
     /// Verifies the checksums of one page of records, from the stored key `from` up to and
     /// including the token `through`.
-    pub fn prove(&self, from: &[u8], through: Token) -> Result<Proven, StoreError> {
-        self.inner.working()?;
-        let found = self.inner.records_in((from, through), ScanFilter::All, LOOKS_MAX);
+    pub fn verify_checksums(
+        &self,
+        from: &[u8],
+        through: Token,
+    ) -> Result<VerifiedPage, StoreError> {
+        self.inner.check_running()?;
+        let found =
+            self.inner.scan_resolved((from, through), ScanFilter::All, EXAMINED_RECORDS_MAX);
         let found = found.map_err(|error| self.inner.stop(&error))?;
-        let mut proven = Proven { next: found.next(), ..Proven::default() };
+        let mut verified = VerifiedPage { next: found.next_start(), ..VerifiedPage::default() };
         for (stored_key, bytes) in found.records {
             if bytes.is_empty() {
                 continue; // the key was removed
             }
-            proven.records += 1;
-            proven.bytes += bytes.len() as u64;
-            match record::open(&stored_key, bytes) {
+            verified.records += 1;
+            verified.bytes += bytes.len() as u64;
+            match record::verify(&stored_key, bytes) {
                 Ok(opened) if !opened.is_partial => {}
-                Ok(_) => proven.bad.push(stored_key.clone()),
+                Ok(_) => verified.corrupt_keys.push(stored_key.clone()),
                 Err(why) => {
-                    self.inner.note_bad_record(&stored_key, &why);
-                    proven.bad.push(stored_key.clone());
+                    self.inner.report_corrupt_record(&stored_key, &why);
+                    verified.corrupt_keys.push(stored_key.clone());
                 }
             }
         }
-        Ok(proven)
+        Ok(verified)
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Converts a scanned entry to a copy. A pointer record yields only its outline if `outlines`
     /// is set.
-    fn copied(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> Copied {
-        let outline = match outlines && record::place(stored_key, &value).is_some() {
+    fn decode_copy(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
+        let outline = match outlines && record::value_pointer(stored_key, &value).is_some() {
             true => record::outline(&value).and_then(|outline| Outline::decode(outline).ok()),
             false => None,
         };
         match outline {
-            Some(outline) => Copied::Outline(outline),
-            None => Copied::Whole(self.decode_or_damaged(stored_key, value)),
+            Some(outline) => PageEntry::Outline(outline),
+            None => PageEntry::Full(self.decode_or_empty_partial(stored_key, value)),
         }
     }
 }
 
 /// Builds a page from a scan chunk, using `copy` to convert each stored key and value.
-fn page<Copy>(
+fn build_page<Copy>(
     found: ScanChunk,
     (keyspace, to): (KeyspaceId, Token),
     limit: usize,
@@ -184,15 +193,15 @@ fn page<Copy>(
             return Page { entries, through: Some((token, key)) };
         }
     }
-    let through = found.through.and_then(|last| place_after(keyspace, &last));
+    let through = found.through.and_then(|last| position_after(keyspace, &last));
     Page { entries, through: through.filter(|(token, _)| *token <= to) }
 }
 
 /// Returns the scan position in `keyspace` after the record under `stored_key` has been examined.
 /// That record may belong to any keyspace. Returns `None` if no later position exists.
-fn place_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<Place> {
-    let (token, of, key) = record::parse_key(stored_key)?;
-    match of.cmp(&keyspace) {
+fn position_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<ScanPosition> {
+    let (token, record_keyspace, key) = record::parse_key(stored_key)?;
+    match record_keyspace.cmp(&keyspace) {
         cmp::Ordering::Less => Some((token, Bytes::new())),
         cmp::Ordering::Equal => Some((token, Bytes::copy_from_slice(key))),
         cmp::Ordering::Greater => Some((Token(token.0.checked_add(1)?), Bytes::new())),

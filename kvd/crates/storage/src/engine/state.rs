@@ -1,26 +1,26 @@
 //! The state shared by all handles and threads of a store, and the internal read path.
 
-use super::ballots::Ballots;
-use super::compaction::Compaction;
-use super::hint_arcs::Arcs;
+use super::ballots::BallotBounds;
+use super::compaction::CompactionProgress;
+use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
-use super::job::{Answer, Job, QUEUE_KIB_MAX, Queued, Synced};
+use super::job::{Completion, CompletionSender, Job, QUEUE_KIB_MAX, QueuedJob};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::memtable::Memtables;
-use crate::record::{self, Place};
+use crate::record::{self, ValuePointer};
 use crate::reserve::{self, Reserve};
 use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards};
-use crate::wal::{Space, is_segment};
+use crate::wal::{Namespace, is_segment};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
 use kvd_core::version::object::Object;
-use kvd_runtime::metrics::{Counted, Latencies};
+use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -53,17 +53,17 @@ pub struct StoreOptions {
 
 /// Counters and latencies of a store since it was opened.
 #[derive(Debug, Default)]
-pub struct Activity {
+pub struct StoreMetrics {
     /// The time taken to write and sync each commit group.
-    pub log: Latencies,
+    pub log: LatencyHistogram,
     /// The total number of entries in all commit groups.
-    pub writes: Counted,
+    pub writes: AtomicCounter,
     /// The duration of each checkpoint.
-    pub checkpoints: Latencies,
+    pub checkpoints: LatencyHistogram,
 }
 
 /// The state shared by all handles and threads of a store.
-pub(super) struct Inner {
+pub(super) struct StoreInner {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) reserve: Reserve,
     pub(super) shards: Shards,
@@ -74,19 +74,19 @@ pub(super) struct Inner {
     /// since the store was opened.
     pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
     /// Keys that were written with more actors than they need.
-    pub(super) retirable: Mutex<BTreeSet<Key>>,
-    pub(super) opened: Instant,
+    pub(super) retirement_candidates: Mutex<BTreeSet<Key>>,
+    pub(super) opened_at: Instant,
     /// The hint totals of each target node. Only the writer changes them.
     pub(super) hints: Mutex<BTreeMap<Uid, HintTotals>>,
     /// The hint counts by arc of the ring. Code that needs both locks must lock `hints` first.
-    pub(super) arcs: Mutex<Arcs>,
-    pub(super) ballots: Mutex<Ballots>,
+    pub(super) arcs: Mutex<ArcCounts>,
+    pub(super) ballots: Mutex<BallotBounds>,
     /// The incarnation under which the writer creates dots. It changes when peers confirm or reject
     /// the previous incarnation.
     pub(super) incarnation: RwLock<Incarnation>,
-    pub(super) jobs: Mutex<Option<mpsc::Sender<Queued>>>,
-    pub(super) room: Arc<Semaphore>,
-    pub(super) compaction: watch::Sender<Compaction>,
+    pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
+    pub(super) queue_permits: Arc<Semaphore>,
+    pub(super) compaction: watch::Sender<CompactionProgress>,
     /// The background threads. The writer is the first element.
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     /// The state of the current checkpoint.
@@ -94,73 +94,73 @@ pub(super) struct Inner {
     /// The checkpoint thread takes this lock while it writes the database, and the writer holds it
     /// while it writes the log. A holder of this lock must therefore never wait for the reserve's
     /// `database` lock.
-    pub(super) checkpoint: Mutex<Checkpoint>,
+    pub(super) checkpoint: Mutex<CheckpointState>,
     /// Notified whenever `checkpoint` changes.
     pub(super) checkpoint_changed: Condvar,
     /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
-    pub(super) activity: Activity,
+    pub(super) metrics: StoreMetrics,
     /// The record count of each shard, including records that are still in the memtables.
     pub(super) keys: [AtomicU64; SHARDS],
     /// Whether `keys` includes the records replayed from the log at startup.
-    pub(super) is_counted: AtomicBool,
+    pub(super) is_replay_counted: AtomicBool,
     pub(super) bad_records: AtomicU64,
     /// Whether the node is rejecting puts because the disk is full.
     pub(super) is_full: AtomicBool,
     /// Whether an operator has asked garbage collection to reclaim all possible space.
-    pub(super) wants_all: AtomicBool,
+    pub(super) reclaim_all: AtomicBool,
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
-    pub(super) brought_in: AtomicU64,
+    pub(super) flush_count: AtomicU64,
     /// The estimated remaining time of the merges that the frozen memtable is waiting for, or 0 if
     /// it is not waiting.
-    pub(super) merges_owed_ms: AtomicU64,
+    pub(super) merge_backlog_ms: AtomicU64,
     /// The first log segment that contains entries of the active memtable.
-    pub(super) first_recent: AtomicU64,
+    pub(super) first_active_segment: AtomicU64,
     /// The durable position of the log.
     pub(super) position: AtomicU64,
 }
 
 /// The state of the pending or running checkpoint.
 #[derive(Default)]
-pub(super) struct Checkpoint {
+pub(super) struct CheckpointState {
     /// The log segments that contain the frozen memtable's entries and no newer ones.
     pub(super) segments: Option<Vec<u64>>,
     /// The record count of each shard after the checkpoint.
     pub(super) keys: [u64; SHARDS],
-    pub(super) waiting: Vec<Synced>,
+    pub(super) waiting: Vec<CompletionSender>,
     /// Callers that requested a checkpoint while the memtables were empty. Runs may still have to
     /// be merged for them.
-    pub(super) asked: Vec<Synced>,
+    pub(super) merge_waiters: Vec<CompletionSender>,
     /// Callers that requested a checkpoint while this one was running, and must wait for the next
     /// one.
-    pub(super) next: Vec<Synced>,
+    pub(super) next_waiters: Vec<CompletionSender>,
     /// Whether a compaction has been requested or is running.
     pub(super) compact: bool,
     /// Whether the store is closing, so that no further checkpoints will be requested.
     pub(super) closing: bool,
 }
 
-impl Inner {
+impl StoreInner {
     /// Returns the record count of each shard.
-    pub(super) fn keys(&self) -> [u64; SHARDS] {
+    pub(super) fn key_counts(&self) -> [u64; SHARDS] {
         std::array::from_fn(|index| self.keys[index].load(Ordering::Relaxed))
     }
 
     /// Queues a job for the writer. Rejects the job if the queue is full or the store has stopped.
     pub(super) fn submit(&self, job: Job, bytes: usize) {
         let _fail_stop = kvd_runtime::panics::fail_stop();
-        if let Err(error) = self.working() {
-            return job.refuse(error);
+        if let Err(error) = self.check_running() {
+            return job.reject(error);
         }
         let kib = (bytes / 1024 + 1).min(QUEUE_KIB_MAX) as u32;
-        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(kib) else {
-            return job.refuse(StoreError::Overloaded);
+        let Ok(permit) = Arc::clone(&self.queue_permits).try_acquire_many_owned(kib) else {
+            return job.reject(StoreError::Overloaded);
         };
         let jobs = lock(&self.jobs).clone();
         let (job, error) = match jobs {
             None => (job, StoreError::Stopped("the node is shutting down".into())),
-            Some(jobs) => match jobs.try_send((job, room)) {
+            Some(jobs) => match jobs.try_send((job, permit)) {
                 Ok(()) => return,
                 Err(mpsc::error::TrySendError::Full((job, _))) => (job, StoreError::Overloaded),
                 Err(mpsc::error::TrySendError::Closed((job, _))) => {
@@ -168,10 +168,10 @@ impl Inner {
                 }
             },
         };
-        job.refuse(error);
+        job.reject(error);
     }
 
-    pub(super) fn working(&self) -> Result<(), StoreError> {
+    pub(super) fn check_running(&self) -> Result<(), StoreError> {
         match &*self.stopped.borrow() {
             None => Ok(()),
             Some(why) => Err(StoreError::Stopped(why.clone())),
@@ -179,33 +179,41 @@ impl Inner {
     }
 
     /// Requests a checkpoint. Completes when the memtables have been flushed to the database.
-    pub(super) fn ask_for_checkpoint(&self) -> Answer<()> {
+    pub(super) fn request_checkpoint(&self) -> Completion<()> {
         let (done, when_done) = oneshot::channel();
         self.submit(Job::Checkpoint { done }, 0);
         when_done
     }
 
     pub(super) fn record(&self, stored_key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        self.newest(Space::Records, stored_key)
+        self.latest_record(Namespace::Records, stored_key)
     }
 
-    pub(super) fn newest(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        let _reading = self.segments.reading();
-        self.stored(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
+    pub(super) fn latest_record(
+        &self,
+        space: Namespace,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, DatabaseError> {
+        let _reading = self.segments.read_guard();
+        self.stored_entry(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
     }
 
     /// Returns the record that `stored` contains or points to. The caller must have held a
     /// `ReadGuard` since it obtained `stored`.
     pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
-        match record::place(key, &stored) {
-            Some(place) => Ok(record::resolve(key, stored, self.segments.read(place)?)),
+        match record::value_pointer(key, &stored) {
+            Some(pointer) => Ok(record::resolve(key, stored, self.segments.read(pointer)?)),
             None => Ok(stored),
         }
     }
 
     /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the
     /// value log.
-    pub(super) fn stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+    pub(super) fn stored_entry(
+        &self,
+        space: Namespace,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, DatabaseError> {
         let _fail_stop = kvd_runtime::panics::fail_stop();
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let recent = read(&self.memtables).record(space, key).cloned();
@@ -216,7 +224,7 @@ impl Inner {
     }
 
     /// Reads a key's record and passes it to `open`, which verifies the checksum.
-    pub(super) fn proven<T>(
+    pub(super) fn read_verified<T>(
         &self,
         key: &Key,
         open: impl FnOnce(&[u8], Bytes) -> Result<T, record::BadRecord>,
@@ -224,53 +232,53 @@ impl Inner {
         let _fail_stop = kvd_runtime::panics::fail_stop();
         let stored_key = record::stored_key(key);
         let found = self.record(&stored_key).map_err(|error| self.stop(&error))?;
-        found.map(|bytes| self.opened(&stored_key, bytes, open)).transpose()
+        found.map(|bytes| self.verify_record(&stored_key, bytes, open)).transpose()
     }
 
     /// Verifies and parses a record with `open`. A corrupt record is counted and logged.
-    pub(super) fn opened<T>(
+    pub(super) fn verify_record<T>(
         &self,
         stored_key: &[u8],
         record: Bytes,
         open: impl FnOnce(&[u8], Bytes) -> Result<T, record::BadRecord>,
     ) -> Result<T, StoreError> {
         open(stored_key, record).map_err(|why| {
-            self.note_bad_record(stored_key, &why);
+            self.report_corrupt_record(stored_key, &why);
             StoreError::BadRecord
         })
     }
 
     /// Scans up to about `limit` records that match the filter, from a stored key up to and
     /// including a token.
-    pub(super) fn records_in(
+    pub(super) fn scan_resolved(
         &self,
         range: (&[u8], Token),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
-        self.with_records(|| self.stored_in(range, wanted, limit), false)
+        self.resolve_scan(|| self.scan_stored(range, filter, limit), false)
     }
 
     /// Runs the scan `find`, truncates its result to one page, and replaces pointer records with
     /// the records from the value log. If `outlines` is set, pointer records that have an outline
     /// are left as they are.
-    pub(super) fn with_records(
+    pub(super) fn resolve_scan(
         &self,
         find: impl FnOnce() -> Result<ScanChunk, DatabaseError>,
         outlines: bool,
     ) -> Result<ScanChunk, DatabaseError> {
-        let _reading = self.segments.reading();
+        let _reading = self.segments.read_guard();
         let mut found = find()?;
-        found.cut(PAGE_BYTES_MAX, record::length);
-        let places = found.records.iter().enumerate();
-        let places = places.filter_map(|(at, (key, it))| {
-            let place = record::place(key, it)?;
-            (!outlines || record::outline(it).is_none()).then_some((place, at))
+        found.truncate_to_bytes(PAGE_BYTES_MAX, record::full_length);
+        let pointers = found.records.iter().enumerate();
+        let pointers = pointers.filter_map(|(at, (key, it))| {
+            let pointer = record::value_pointer(key, it)?;
+            (!outlines || record::outline(it).is_none()).then_some((pointer, at))
         });
-        let mut places: Vec<(Place, usize)> = places.collect();
-        places.sort_unstable(); // read in log order
-        let (places, positions): (Vec<Place>, Vec<usize>) = places.into_iter().unzip();
-        for (record, at) in self.segments.read_all(&places)?.into_iter().zip(positions) {
+        let mut pointers: Vec<(ValuePointer, usize)> = pointers.collect();
+        pointers.sort_unstable(); // read in log order
+        let (pointers, positions): (Vec<ValuePointer>, Vec<usize>) = pointers.into_iter().unzip();
+        for (record, at) in self.segments.read_all(&pointers)?.into_iter().zip(positions) {
             let (key, stored) = &mut found.records[at];
             *stored = record::resolve(key, std::mem::take(stored), record);
         }
@@ -278,10 +286,10 @@ impl Inner {
     }
 
     /// Scans like [`Self::scan_resolved`], but returns large records as pointer records.
-    pub(super) fn stored_in(
+    pub(super) fn scan_stored(
         &self,
         (start, through): (&[u8], Token),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
         // Bound the range, or the scan could examine thousands of records beyond the last token.
@@ -290,68 +298,69 @@ impl Inner {
         if matches!(end, Bound::Excluded(end) if start >= end) {
             return Ok(ScanChunk::default());
         }
-        let recent = read(&self.memtables).scan_chunk(Space::Records, (start, end), wanted, limit);
+        let recent =
+            read(&self.memtables).scan_chunk(Namespace::Records, (start, end), filter, limit);
         let bounds = (limit, PAGE_BYTES_MAX);
-        let older = self.shards.scan_chunk(Space::Records, (start, end), wanted, bounds)?;
-        Ok(recent.over(older, Order::Ascending))
+        let older = self.shards.scan_chunk(Namespace::Records, (start, end), filter, bounds)?;
+        Ok(recent.merge_over(older, Order::Ascending))
     }
 
     /// Scans up to one page of records in the given order. The range includes its lower bound and
     /// excludes its upper bound, which must be a greater stored key in the same key group.
-    pub(super) fn records_of_group(
+    pub(super) fn scan_key_group(
         &self,
         range: (&[u8], &[u8]),
         (order, outlines): (Order, bool),
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
         let find = || {
-            let recent = read(&self.memtables).walk(range, order, limit);
-            let older = self.shards.walk(range, order, (limit, PAGE_BYTES_MAX))?;
-            Ok(recent.over(older, order))
+            let recent = read(&self.memtables).scan_ordered(range, order, limit);
+            let older = self.shards.scan_ordered(range, order, (limit, PAGE_BYTES_MAX))?;
+            Ok(recent.merge_over(older, order))
         };
-        self.with_records(find, outlines)
+        self.resolve_scan(find, outlines)
     }
 
     /// Decodes the object in a record. A corrupt record is counted and logged, and yields an empty
     /// partial object.
-    pub(super) fn decode_or_damaged(&self, stored_key: &[u8], bytes: Bytes) -> Object {
+    pub(super) fn decode_or_empty_partial(&self, stored_key: &[u8], bytes: Bytes) -> Object {
         record::decode(stored_key, bytes).unwrap_or_else(|why| {
-            self.note_bad_record(stored_key, &why);
-            Object::damaged()
+            self.report_corrupt_record(stored_key, &why);
+            Object::corrupt()
         })
     }
 
-    pub(super) fn note_bad_record(&self, stored_key: &[u8], why: &record::BadRecord) {
+    pub(super) fn report_corrupt_record(&self, stored_key: &[u8], why: &record::BadRecord) {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
         tracing::error!(key = key.as_deref().unwrap_or("?"), %why, "found a corrupt record; treating it as absent");
     }
 
     /// Ensures that `bytes` more bytes fit on the disk, releasing the reserve if necessary.
-    pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), StoreError> {
-        self.reserve.ensure_room(bytes).map_err(|error| self.stop(&error))
+    pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), StoreError> {
+        self.reserve.ensure_space(bytes).map_err(|error| self.stop(&error))
     }
 
     /// Ensures that `bytes` more bytes of log fit on the disk, without waiting for database writes.
-    pub(super) fn ensure_room_for_log(&self, bytes: u64) -> Result<(), StoreError> {
-        self.reserve.ensure_room_for_log(bytes).map_err(|error| self.stop(&error))
+    pub(super) fn ensure_space_for_log(&self, bytes: u64) -> Result<(), StoreError> {
+        self.reserve.ensure_space_for_log(bytes).map_err(|error| self.stop(&error))
     }
 
     pub(super) fn data_bytes(&self) -> io::Result<u64> {
-        let used = |name: &String| match self.disk.used(name) {
+        let used = |name: &String| match self.disk.allocated_bytes(name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // just renamed
             used => used,
         };
         let names = self.disk.list()?;
-        let others = names.iter().filter(|name| *name != reserve::NAME && !is_segment(name));
+        let others = names.iter().filter(|name| *name != reserve::FILE_NAME && !is_segment(name));
         Ok(self.segments.bytes() + others.map(used).sum::<io::Result<u64>>()?)
     }
 
     /// Stops the store permanently. Only the first reason is recorded.
     pub(super) fn stop(&self, error: &dyn fmt::Display) -> StoreError {
         let why = match self.shards.first_error() {
-            Some(first) => format!("{}: {first}", self.disk.place()),
-            None => format!("{}: {error}", self.disk.place()),
+            Some(first) => format!("{}: {first}", self.disk.location()),
+            None => format!("{}: {error}", self.disk.location()),
         };
         self.stopped.send_if_modified(|stopped| {
             let first = stopped.is_none();

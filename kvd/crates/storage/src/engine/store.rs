@@ -1,19 +1,19 @@
 //! The public interface of the store: synchronous reads, and writes that are queued for the writer
 //! thread.
 
-use super::compaction::Compaction;
-use super::job::{Answer, Job, Made, Prepared};
-use super::state::{Activity, Inner};
-use crate::disk::Room;
+use super::compaction::CompactionProgress;
+use super::job::{Completion, Job, PrepareResult, PreparedWrite};
+use super::state::{StoreInner, StoreMetrics};
+use crate::disk::DiskSpace;
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
-use crate::wal::Space;
+use crate::wal::Namespace;
 use crate::{record, reserve};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{Intent, Object, Outline, Rank};
+use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::clock;
 use std::sync::Arc;
@@ -25,21 +25,21 @@ use tokio::sync::{oneshot, watch};
 /// the handle is cheap.
 #[derive(Clone)]
 pub struct Store {
-    pub(super) inner: Arc<Inner>,
+    pub(super) inner: Arc<StoreInner>,
 }
 
 /// An encoded copy of a key, with or without its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Encoded {
+pub enum EncodedCopy {
     /// The complete object.
-    Whole(record::Opened),
+    Full(record::VerifiedRecord),
     /// The object without its values, encoded as a [`kvd_core::version::object::Outline`].
     Outline(Bytes),
 }
 
 /// Store statistics for status reports.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Facts {
+pub struct StoreStats {
     /// The number of stored records, including tombstones.
     pub keys: u64,
     /// The disk usage of the store in bytes, including the log but not the reserve.
@@ -53,42 +53,42 @@ impl Store {
     /// Returns this node's copy of `key`. Fails with [`StoreError::BadRecord`] on a checksum
     /// mismatch.
     pub fn read(&self, key: &Key) -> Result<Option<Object>, StoreError> {
-        self.inner.working()?;
-        self.inner.proven(key, record::decode)
+        self.inner.check_running()?;
+        self.inner.read_verified(key, record::decode)
     }
 
     /// Returns this node's copy of `key` without decoding it, ready to be sent to a peer.
-    pub fn read_encoded(&self, key: &Key) -> Result<Option<record::Opened>, StoreError> {
-        self.inner.working()?;
-        self.inner.proven(key, record::open)
+    pub fn read_encoded(&self, key: &Key) -> Result<Option<record::VerifiedRecord>, StoreError> {
+        self.inner.check_running()?;
+        self.inner.read_verified(key, record::verify)
     }
 
     /// Returns this node's encoded copy of `key`, or only its outline if that avoids reading the
     /// values from the log.
-    pub fn read_outlined(&self, key: &Key) -> Result<Option<Encoded>, StoreError> {
-        self.inner.working()?;
+    pub fn read_outlined(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
+        self.inner.check_running()?;
         let stored_key = record::stored_key(key);
-        let stored = self.inner.stored(Space::Records, &stored_key);
+        let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
         let Some(stored) = stored.map_err(|error| self.inner.stop(&error))? else {
             return Ok(None);
         };
-        if record::place(&stored_key, &stored).is_none() {
-            let opened = self.inner.opened(&stored_key, stored, record::open)?;
-            return Ok(Some(Encoded::Whole(opened)));
+        if record::value_pointer(&stored_key, &stored).is_none() {
+            let opened = self.inner.verify_record(&stored_key, stored, record::verify)?;
+            return Ok(Some(EncodedCopy::Full(opened)));
         }
         match record::outline(&stored) {
-            Some(outline) => Ok(Some(Encoded::Outline(outline))),
-            None => Ok(self.read_encoded(key)?.map(Encoded::Whole)),
+            Some(outline) => Ok(Some(EncodedCopy::Outline(outline))),
+            None => Ok(self.read_encoded(key)?.map(EncodedCopy::Full)),
         }
     }
 
     /// Returns the rank and dot of the stored write of a key in a last-write-wins keyspace, without
     /// reading the value.
-    pub fn newest(&self, key: &Key) -> Option<(Rank, Dot)> {
+    pub fn lww_version(&self, key: &Key) -> Option<(Rank, Dot)> {
         let stored_key = record::stored_key(key);
         // A disk error can be ignored here, because the caller's preceding operation reports it.
-        let stored = self.inner.stored(Space::Records, &stored_key).ok()??;
-        record::newest(&stored_key, &stored)
+        let stored = self.inner.stored_entry(Namespace::Records, &stored_key).ok()??;
+        record::lww_version(&stored_key, &stored)
     }
 
     /// Applies a client's write under this node's actor. The first result arrives when the new
@@ -99,17 +99,17 @@ impl Store {
     pub fn coordinate(
         &self,
         key: Key,
-        intent: Intent,
-        stand_in_for: Option<Uid>,
+        intent: WriteIntent,
+        fallback_for: Option<Uid>,
         now_ms: u64,
         fresh_actor: Actor,
-    ) -> (Answer<Prepared>, Answer<()>) {
+    ) -> (Completion<PreparedWrite>, Completion<()>) {
         kvd_runtime::panics::inject("storage", key.bytes());
         let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         let job =
-            Job::Coordinate { key, intent, stand_in_for, now_ms, fresh_actor, prepared, synced };
+            Job::Coordinate { key, intent, fallback_for, now_ms, fresh_actor, prepared, synced };
         self.inner.submit(job, bytes);
         (when_prepared, when_synced)
     }
@@ -118,9 +118,9 @@ impl Store {
     /// replica of every key. Each write carries the actor to use if its key needs a new one.
     pub fn coordinate_all(
         &self,
-        writes: Vec<(Key, Intent, Actor)>,
+        writes: Vec<(Key, WriteIntent, Actor)>,
         now_ms: u64,
-    ) -> (Answer<Vec<Made>>, Answer<()>) {
+    ) -> (Completion<Vec<PrepareResult>>, Completion<()>) {
         let bytes = writes.iter().map(|(_, intent, _)| intent.size()).sum();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -130,20 +130,20 @@ impl Store {
 
     /// Merges another replica's object into this node's copy, and completes when the result is
     /// durable. The result is a partial copy if the local copy is corrupt or `object` is partial.
-    pub fn merge(&self, key: Key, object: Object) -> Answer<()> {
+    pub fn merge(&self, key: Key, object: Object) -> Completion<()> {
         self.submit_merge(vec![(key, object)], false)
     }
 
     /// Merges objects for several keys in one commit group, and completes when all of them are
     /// durable.
-    pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Answer<()> {
+    pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Completion<()> {
         self.submit_merge(objects, false)
     }
 
     /// Merges another replica's outline into this node's copy, without reading or writing a value.
     /// The first result is false if nothing was changed because the merge needs the whole object.
     /// The second result arrives when the merged copy is durable.
-    pub fn merge_outline(&self, key: Key, outline: Outline) -> (Answer<bool>, Answer<()>) {
+    pub fn merge_outline(&self, key: Key, outline: Outline) -> (Completion<bool>, Completion<()>) {
         let (merged, when_merged) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::MergeOutline { key, outline, merged, synced }, 0);
@@ -153,60 +153,62 @@ impl Store {
     /// Repairs a corrupt or partial copy by merging `merged` into it and clearing the partial flag.
     /// `merged` must combine the copies of enough other replicas. The local copy is removed if the
     /// result is empty.
-    pub fn make_whole(&self, key: Key, join: Object) -> Answer<()> {
-        self.submit_merge(vec![(key, join)], true)
+    pub fn repair_copy(&self, key: Key, merged: Object) -> Completion<()> {
+        self.submit_merge(vec![(key, merged)], true)
     }
 
-    fn submit_merge(&self, objects: Vec<(Key, Object)>, makes_whole: bool) -> Answer<()> {
+    fn submit_merge(&self, objects: Vec<(Key, Object)>, is_repair: bool) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         let bytes = objects.iter().map(|(_, object)| object.encoded_len()).sum();
-        self.inner.submit(Job::Merge { objects, makes_whole, synced }, bytes);
+        self.inner.submit(Job::Merge { objects, is_repair, synced }, bytes);
         when_synced
     }
 
     /// Exposes a corrupt copy that cannot be repaired to anti-entropy. From the next checkpoint on,
     /// its digest differs from that of every intact copy.
-    pub fn show_damage(&self, key: Key) -> Answer<()> {
+    pub fn expose_corruption(&self, key: Key) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::ShowDamage { key, synced }, 0);
+        self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
         when_synced
     }
 
     /// Removes this node's copy of a key if it has no live value and still matches `digest`.
-    pub fn reap(&self, key: Key, digest: Digest) -> Answer<()> {
+    pub fn collect_tombstone(&self, key: Key, digest: Digest) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Reap { key, digest, only_tombstone: true, synced }, 0);
+        self.inner.submit(Job::Remove { key, digest, only_tombstone: true, synced }, 0);
         when_synced
     }
 
     /// Drops this node's copy of a key that it no longer owns, if the copy still matches `digest`.
-    pub fn give_up(&self, key: Key, digest: Digest) -> Answer<()> {
+    pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Reap { key, digest, only_tombstone: false, synced }, 0);
+        self.inner.submit(Job::Remove { key, digest, only_tombstone: false, synced }, 0);
         when_synced
     }
 
     /// Stores a node metadata entry, such as the cluster ID or a layout.
-    pub fn put_fact(&self, name: &str, value: Vec<u8>) -> Answer<()> {
+    pub fn put_node_metadata(&self, name: &str, value: Vec<u8>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Fact { name: name.to_owned(), value, synced }, 0);
+        self.inner.submit(Job::PutNodeMetadata { name: name.to_owned(), value, synced }, 0);
         when_synced
     }
 
     /// Returns a node metadata entry stored by [`Store::put_node_metadata`].
-    pub fn fact(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        self.inner.working()?;
-        let recent = read(&self.inner.memtables).fact(name).cloned();
+    pub fn node_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        self.inner.check_running()?;
+        let recent = read(&self.inner.memtables).node_metadata(name).cloned();
         let found = match recent {
             Some(value) => Some(value),
-            None => self.inner.shards.fact(name).map_err(|error| self.inner.stop(&error))?,
+            None => {
+                self.inner.shards.node_metadata(name).map_err(|error| self.inner.stop(&error))?
+            }
         };
         Ok(found.filter(|value| !value.is_empty()).map(|value| value.to_vec()))
     }
 
     /// Flushes the memtables to the database, and completes when the flush is done.
-    pub fn checkpoint(&self) -> Answer<()> {
-        self.inner.ask_for_checkpoint()
+    pub fn checkpoint(&self) -> Completion<()> {
+        self.inner.request_checkpoint()
     }
 
     /// Returns the incarnation under which the store creates dots.
@@ -215,19 +217,19 @@ impl Store {
     }
 
     /// Sets the incarnation under which the store creates dots from now on.
-    pub fn live_as(&self, incarnation: Incarnation) {
+    pub fn set_incarnation(&self, incarnation: Incarnation) {
         *write(&self.inner.incarnation) = incarnation;
     }
 
     /// Returns the store's counters and latency histograms.
-    pub fn activity(&self) -> &Activity {
-        &self.inner.activity
+    pub fn metrics(&self) -> &StoreMetrics {
+        &self.inner.metrics
     }
 
     /// Returns the current key count, disk usage and corruption count.
-    pub fn facts(&self) -> Facts {
-        Facts {
-            keys: self.inner.keys().iter().sum(),
+    pub fn stats(&self) -> StoreStats {
+        StoreStats {
+            keys: self.inner.key_counts().iter().sum(),
             data_bytes: self.inner.data_bytes().unwrap_or(0),
             bad_records: self.inner.bad_records.load(Ordering::Relaxed),
         }
@@ -242,11 +244,12 @@ impl Store {
     /// Starts a compaction unless one is already running. A compaction rewrites each shard file in
     /// turn without its free pages, and reclaims the dead bytes in the value log.
     pub fn compact(&self) {
-        let begin = |compaction: &mut Compaction| {
+        let begin = |compaction: &mut CompactionProgress| {
             let begins = !compaction.running;
             if begins {
                 let started_at_ms = clock::now_ms();
-                *compaction = Compaction { running: true, started_at_ms, ..Default::default() };
+                *compaction =
+                    CompactionProgress { running: true, started_at_ms, ..Default::default() };
             }
             begins
         };
@@ -254,13 +257,13 @@ impl Store {
         let mut checkpoint = lock(&self.inner.checkpoint);
         if self.inner.compaction.send_if_modified(begin) {
             checkpoint.compact = true;
-            self.inner.wants_all.store(true, Ordering::Relaxed);
+            self.inner.reclaim_all.store(true, Ordering::Relaxed);
             self.inner.checkpoint_changed.notify_all();
         }
     }
 
     /// Subscribes to the progress of compactions.
-    pub fn compaction(&self) -> watch::Receiver<Compaction> {
+    pub fn compaction(&self) -> watch::Receiver<CompactionProgress> {
         self.inner.compaction.subscribe()
     }
 
@@ -272,14 +275,14 @@ impl Store {
 
     /// Recreates the disk reserve if there is enough free space, and returns whether the reserve is
     /// allocated. While it is not, callers should reject writes that can be postponed.
-    pub fn tend_reserve(&self) -> Result<bool, StoreError> {
-        self.inner.working()?;
+    pub fn restore_reserve(&self) -> Result<bool, StoreError> {
+        self.inner.check_running()?;
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
     }
 
     /// Returns the capacity and free space of the file system that holds the store.
-    pub fn room(&self) -> Room {
-        self.inner.disk.room()
+    pub fn disk_space(&self) -> DiskSpace {
+        self.inner.disk.disk_space()
     }
 
     /// Returns a receiver whose value changes to the reason when the store stops.
@@ -292,12 +295,12 @@ impl Store {
     ///
     /// Returns the stop mark, or `None` if the store has failed and some data may not be on disk.
     pub fn close(&self) -> Option<u128> {
-        let (done, brought_in) = oneshot::channel();
+        let (done, flushed) = oneshot::channel();
         // This is the final job. It waits for a queue slot and needs none of the queue's memory
         // permits.
         let jobs = lock(&self.inner.jobs).take()?;
-        let no_room = Arc::clone(&self.inner.room).try_acquire_many_owned(0).ok()?;
-        let _ = jobs.blocking_send((Job::Checkpoint { done }, no_room)); // see `flushed`
+        let empty_permit = Arc::clone(&self.inner.queue_permits).try_acquire_many_owned(0).ok()?;
+        let _ = jobs.blocking_send((Job::Checkpoint { done }, empty_permit)); // see `flushed`
         drop(jobs);
         // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *lock(&self.inner.threads)).into_iter();
@@ -305,13 +308,13 @@ impl Store {
         lock(&self.inner.checkpoint).closing = true;
         self.inner.checkpoint_changed.notify_all();
         threads.for_each(|thread| drop(thread.join()));
-        let done = brought_in.blocking_recv();
+        let done = flushed.blocking_recv();
         done.ok()?.ok()?;
-        self.inner.working().ok()?;
-        self.inner.ensure_room(reserve::STOP_BYTES).ok()?;
+        self.inner.check_running().ok()?;
+        self.inner.ensure_space(reserve::STOP_BYTES).ok()?;
         let mark = clock::random_u128();
-        let left = self.inner.shards.end_life(mark);
-        left.map_err(|error| self.inner.stop(&error)).ok()?;
+        let written = self.inner.shards.write_stop_mark(mark);
+        written.map_err(|error| self.inner.stop(&error)).ok()?;
         Some(mark)
     }
 }

@@ -10,16 +10,16 @@ mod value_log;
 use super::{OpenError, Store, StoreOptions};
 use crate::disk::RealDisk;
 use crate::error::StoreError;
-use crate::identity::{Directory, STORE_DIR};
+use crate::identity::{DataDirectory, STORE_DIR};
 use crate::locks::write;
 use crate::record;
-use crate::wal::{Entry, Space};
+use crate::wal::{Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
 use kvd_core::value::Value;
 use kvd_core::version::hlc::Counter;
-use kvd_core::version::object::{Intent, Object, Record};
+use kvd_core::version::object::{Object, Record, WriteIntent};
 use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_runtime::clock;
 use proto_base::token::Token;
@@ -34,8 +34,8 @@ pub(super) const OPTIONS: StoreOptions = StoreOptions {
 };
 pub(super) const SHARD: &str = "store/shard-0.redb";
 
-pub(super) fn try_open(path: &Path) -> (Directory, Result<Store, OpenError>) {
-    let mut directory = Directory::open(path).unwrap();
+pub(super) fn try_open(path: &Path) -> (DataDirectory, Result<Store, OpenError>) {
+    let mut directory = DataDirectory::open(path).unwrap();
     let disk = Arc::new(RealDisk::new(&path.join(STORE_DIR)).unwrap());
     let store = Store::open(&mut directory, disk, &OPTIONS);
     (directory, store)
@@ -43,21 +43,21 @@ pub(super) fn try_open(path: &Path) -> (Directory, Result<Store, OpenError>) {
 
 /// Opens a store, and resumes its incarnation as if every other member had confirmed that it saw no
 /// later start.
-pub(super) fn open(path: &Path) -> (Directory, Store) {
+pub(super) fn open(path: &Path) -> (DataDirectory, Store) {
     let (mut directory, store) = try_open(path);
     let store = store.unwrap();
-    directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
+    directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
     (directory, store)
 }
 
 /// Drops a store as if the process had exited, and waits until its threads have closed the files,
 /// so that the test can reopen them. The queue semaphore signals this, because it is dropped after
 /// the files.
-pub(super) fn let_go(directory: Directory, store: Store) {
-    let room = Arc::clone(&store.inner.room);
+pub(super) fn drop_and_wait(directory: DataDirectory, store: Store) {
+    let permits = Arc::clone(&store.inner.queue_permits);
     drop((store, directory));
     let until = clock::now() + std::time::Duration::from_secs(60);
-    while Arc::strong_count(&room) > 1 {
+    while Arc::strong_count(&permits) > 1 {
         assert!(clock::now() < until, "the store's threads did not release it in time");
         std::thread::yield_now();
     }
@@ -74,7 +74,7 @@ pub(super) fn copy_store(from: &Path, to: &Path) {
 }
 
 pub(super) fn key(name: &str) -> Key {
-    Key::new(KeyspaceId::of("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
+    Key::new(KeyspaceId::from_name("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
 }
 
 pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot {
@@ -83,31 +83,31 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
         request: RequestId(request),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        expires_at_ms: None,
     };
-    let intent = Intent::new(Some(Clock::new()), record);
+    let intent = WriteIntent::new(Some(Clock::new()), record);
     let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
     prepared.blocking_recv().unwrap().unwrap().dot
 }
 
 #[test]
-fn what_is_synced_is_there_after_a_reopen() {
+fn synced_writes_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     put(&store, "k", "v", 1);
-    store.put_fact("colour", b"blue".to_vec()).blocking_recv().unwrap().unwrap();
+    store.put_node_metadata("colour", b"blue".to_vec()).blocking_recv().unwrap().unwrap();
     assert!(store.close().is_some());
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     let (_directory, store) = open(dir.path());
     assert_eq!(store.read(&key("k")).unwrap().unwrap().live(0).len(), 1);
-    assert_eq!(store.fact("colour").unwrap().unwrap(), b"blue");
-    assert_eq!(store.facts().keys, 1);
+    assert_eq!(store.node_metadata("colour").unwrap().unwrap(), b"blue");
+    assert_eq!(store.stats().keys, 1);
     assert!(store.read(&key("other")).unwrap().is_none());
 }
 
 #[test]
-fn a_counter_is_never_minted_twice_though_the_wall_clock_stands_still() {
+fn dot_counters_increase_across_restarts_with_a_frozen_wall_clock() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = Counter::default();
     for start in 0..3 {
@@ -122,7 +122,7 @@ fn a_counter_is_never_minted_twice_though_the_wall_clock_stands_still() {
 }
 
 #[test]
-fn the_logs_position_never_goes_back() {
+fn log_position_never_decreases() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for start in 0..6 {
@@ -137,17 +137,21 @@ fn the_logs_position_never_goes_back() {
         }
         if start % 3 == 0 {
             store.checkpoint().blocking_recv().unwrap().unwrap();
-            assert_eq!(store.log_position(), last, "a checkpoint must not advance the log position");
+            assert_eq!(
+                store.log_position(),
+                last,
+                "a checkpoint must not advance the log position"
+            );
         }
         if start % 2 == 0 {
             store.close();
         }
-        let_go(directory, store);
+        drop_and_wait(directory, store);
     }
 }
 
 #[test]
-fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
+fn corrupt_record_is_counted_and_overwritten_with_a_new_actor() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let first = put(&store, "k", "precious", 1);
@@ -155,11 +159,11 @@ fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
     let stored_key = Bytes::from(record::stored_key(&key("k")));
     let mut bytes = store.inner.record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
-    let damaged = Entry::Record { space: Space::Records, key: stored_key, value: bytes.into() };
+    let damaged = Entry::Record { space: Namespace::Records, key: stored_key, value: bytes.into() };
     write(&store.inner.memtables).active.insert(damaged);
 
     assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
-    assert_eq!(store.facts().bad_records, 1);
+    assert_eq!(store.stats().bad_records, 1);
     let second = put(&store, "k", "new", 2);
     assert_ne!(second.actor, first.actor, "the actor of the corrupt copy must not be reused");
     // Neither a new write nor a copy from one peer proves that the lost siblings have been
@@ -168,28 +172,28 @@ fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
     assert!(read().is_partial());
     store.merge(key("k"), healthy).blocking_recv().unwrap().unwrap();
     assert!(read().is_partial() && read().live(0).len() == 2);
-    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 1);
-    store.make_whole(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
+    store.repair_copy(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
     assert!(!read().is_partial() && read().live(0).len() == 2);
-    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 0);
+    assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 0);
 }
 
 #[test]
-fn what_nobody_else_has_is_made_gone_and_what_nobody_can_tell_is_taken_over() {
+fn repair_removes_a_partial_copy_that_no_other_replica_has() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
-    store.merge(key("k"), Object::damaged()).blocking_recv().unwrap().unwrap();
-    assert_eq!(store.read(&key("k")), Ok(Some(Object::damaged())));
-    store.make_whole(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
-    assert_eq!((store.read(&key("k")), store.facts().keys), (Ok(None), 0));
+    store.merge(key("k"), Object::corrupt()).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.read(&key("k")), Ok(Some(Object::corrupt())));
+    store.repair_copy(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert_eq!((store.read(&key("k")), store.stats().keys), (Ok(None), 0));
     // The copy was dropped while it was being repaired.
     let object = Object::default().with_partial(true);
-    store.make_whole(key("k"), object).blocking_recv().unwrap().unwrap();
+    store.repair_copy(key("k"), object).blocking_recv().unwrap().unwrap();
     assert_eq!(store.read(&key("k")), Ok(None));
 }
 
 #[test]
-fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
+fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = "x".repeat(20_000);
@@ -208,18 +212,26 @@ fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
     for request in 2..400 {
         let context = Some(store.read(&key("k")).unwrap().unwrap().clock().clone());
         let value = Some(Value::Plain(value.clone().into()));
-        let record =
-            Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
-        let intent = Intent::new(context, record);
+        let record = Record {
+            value,
+            request: RequestId(request),
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+        };
+        let intent = WriteIntent::new(context, record);
         let (_, synced) = store.coordinate(key("k"), intent, None, 1000, Actor(9));
         synced.blocking_recv().unwrap().unwrap();
     }
-    assert!(segments() > before, "8 MB of log with a 1 MB write buffer did not trigger a checkpoint");
+    assert!(
+        segments() > before,
+        "8 MB of log with a 1 MB write buffer did not trigger a checkpoint"
+    );
     assert_ne!(store.read(&key("k")).unwrap().unwrap(), first);
 }
 
 #[test]
-fn writes_survive_checkpoints_and_the_log_is_used_again() {
+fn writes_survive_checkpoints_and_segments_are_recycled() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     let value = "x".repeat(20); // small values, because large records stay in the log
@@ -233,11 +245,11 @@ fn writes_survive_checkpoints_and_the_log_is_used_again() {
     let names: Vec<String> = names.collect();
     let logs = names.iter().filter(|name| name.starts_with("log-")).count();
     assert_eq!(logs, 1, "{names:?}: only the active segment should remain");
-    assert_eq!(store.facts().keys, 61);
-    let_go(directory, store); // simulates kill -9
+    assert_eq!(store.stats().keys, 61);
+    drop_and_wait(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     store.checkpoint().blocking_recv().unwrap().unwrap();
-    assert_eq!(store.facts().keys, 61);
+    assert_eq!(store.stats().keys, 61);
     for name in (0..60).map(|i| format!("k{i}")).chain(["last".into()]) {
         assert!(store.read(&key(&name)).unwrap().is_some(), "{name}");
     }

@@ -2,21 +2,24 @@
 //! the active memtable when it is full.
 
 use super::apply::{
-    decide, drop_hint, forget_ballots, keep_hint, merge, merge_outline, reap, shift, show_damage,
+    apply_paxos_request, drop_hint, expose_corruption, merge, merge_outline, raise_ballot_floor,
+    relocate, remove_if_unchanged, store_hint,
 };
 use super::batch::Batch;
-use super::job::{Job, Prepared, Queued, Synced, answer_all};
-use super::state::Inner;
+use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
+use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
-use crate::record::{self, Placed};
-use crate::wal::{Entry, Group, Log, Space};
+use crate::record::{self, PointerRecord};
+use crate::wal::{CommitGroup, Entry, Log, Namespace};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::version::hlc::HybridClock;
-use kvd_core::version::object::{Action, Additions, Coordinated, Intent, Minter, Object};
+use kvd_core::version::object::{
+    AppliedWrite, DotSource, Object, RecentIncrements, WriteAction, WriteIntent,
+};
 use kvd_core::version::vector::Actor;
 use kvd_runtime::{clock, preemption};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,7 +29,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// The name of the node metadata entry that stores the upper bound on this node's dot counters.
-pub(super) const FACT_CEILING: &str = "clock_ceiling";
+pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
 
 /// The maximum number of jobs in one commit group. Further jobs wait for the next group.
 const GROUP_WRITES_MAX: usize = 512;
@@ -40,73 +43,74 @@ pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
 /// The state of the store's single writer thread.
 pub(super) struct Writer {
-    store: Weak<Inner>,
+    store: Weak<StoreInner>,
     log: Log,
     clock: HybridClock,
-    additions: Additions,
+    additions: RecentIncrements,
     /// The write buffer usage after the previous commit group, in bytes.
-    fill: usize,
+    buffer_usage: usize,
     /// The time at which the current checkpoint started: when its memtable was frozen, or when the
     /// merges ahead of it finished.
     checkpoint_began: Instant,
     /// The time at which the writer resumed after the previous throttling pause.
-    went_on: Instant,
+    resumed_at: Instant,
     throttle: throttle::Throttle,
     /// How long the next commit group waits for more writes.
     linger: Duration,
 }
 
 impl Writer {
-    pub(super) fn new(store: Weak<Inner>, log: Log, clock: HybridClock) -> Self {
+    pub(super) fn new(store: Weak<StoreInner>, log: Log, clock: HybridClock) -> Self {
         Self {
             store,
             log,
             clock,
-            additions: Additions::default(),
-            fill: 0,
+            additions: RecentIncrements::default(),
+            buffer_usage: 0,
             checkpoint_began: clock::now(),
-            went_on: clock::now(),
+            resumed_at: clock::now(),
             throttle: throttle::Throttle::default(),
             linger: Duration::ZERO,
         }
     }
 
-    pub(super) fn run(mut self, mut waiting: mpsc::Receiver<Queued>) {
-        let (mut group, mut buffer) = (Vec::new(), Group::default());
+    pub(super) fn run(mut self, mut waiting: mpsc::Receiver<QueuedJob>) {
+        let (mut group, mut buffer) = (Vec::new(), CommitGroup::default());
         while waiting.blocking_recv_many(&mut group, GROUP_WRITES_MAX) > 0 {
-            preemption::follow();
+            preemption::apply_policy();
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
             if let Some(why) = stopped {
-                let refuse = |(job, _): Queued| job.refuse(StoreError::Stopped(why.clone()));
-                group.drain(..).for_each(refuse);
+                let reject = |(job, _): QueuedJob| job.reject(StoreError::Stopped(why.clone()));
+                group.drain(..).for_each(reject);
                 continue;
             }
             let mut batch = Batch { log: buffer, ..Batch::default() };
-            let mut has_gained = false;
+            let mut linger_helped = false;
             let outcome = match catch_unwind(AssertUnwindSafe(|| {
-                has_gained = self.gather(&store, (&mut group, &mut waiting), &mut batch)?;
+                linger_helped =
+                    self.gather_group(&store, (&mut group, &mut waiting), &mut batch)?;
                 self.commit(&store, &mut batch)
             })) {
                 Ok(outcome) => outcome,
                 Err(_) => Err(store.stop(&"the writer thread panicked")),
             };
             buffer = batch.log.emptied();
-            if waiting.is_empty() && !has_gained {
+            if waiting.is_empty() && !linger_helped {
                 self.linger = Duration::ZERO; // every active client was already in this group
             }
             for caller in batch.synced {
                 let _ = caller.send(outcome.clone()); // the caller may have stopped waiting
             }
-            for caller in batch.counting {
-                let counted = outcome.clone().and_then(|()| store.count_page());
+            for caller in batch.hint_count_waiters {
+                let counted = outcome.clone().and_then(|()| store.count_hint_page());
                 let _ = caller.send(counted); // the caller may have stopped waiting
             }
             match outcome {
-                Ok(()) => self.freeze(&store, batch.checkpoints),
+                Ok(()) => self.freeze_if_needed(&store, batch.checkpoints),
                 Err(error) => {
-                    answer_all(batch.checkpoints, &Err(error.clone()));
-                    group.drain(..).for_each(|(job, _)| job.refuse(error.clone()));
+                    notify_all(batch.checkpoints, &Err(error.clone()));
+                    group.drain(..).for_each(|(job, _)| job.reject(error.clone()));
                 }
             }
         }
@@ -114,53 +118,59 @@ impl Writer {
 
     /// Applies the given jobs and any that arrive in the meantime, because one sync costs as much
     /// as applying dozens of jobs. Returns whether lingering added any jobs to the group.
-    fn gather(
+    fn gather_group(
         &mut self,
-        store: &Inner,
-        (group, waiting): (&mut Vec<Queued>, &mut mpsc::Receiver<Queued>),
+        store: &StoreInner,
+        (group, waiting): (&mut Vec<QueuedJob>, &mut mpsc::Receiver<QueuedJob>),
         batch: &mut Batch,
     ) -> Result<bool, StoreError> {
-        let (mut places, mut has_gained) = (GROUP_WRITES_MAX, false);
+        let (mut free_slots, mut linger_helped) = (GROUP_WRITES_MAX, false);
         let mut linger = std::mem::take(&mut self.linger);
         while !group.is_empty() {
-            places -= group.len();
+            free_slots -= group.len();
             self.apply(store, group, batch)?;
-            if batch.log.bytes() >= GATHERED_BYTES_MAX || places == 0 {
+            if batch.log.bytes() >= GATHERED_BYTES_MAX || free_slots == 0 {
                 break;
             }
             if waiting.is_empty() && !linger.is_zero() {
                 // The prepared objects are being sent to the other replicas during this wait.
                 std::thread::sleep(std::mem::take(&mut linger));
-                has_gained = !waiting.is_empty();
+                linger_helped = !waiting.is_empty();
             }
-            group.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(places));
+            group.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(free_slots));
         }
-        Ok(has_gained)
+        Ok(linger_helped)
     }
 
     /// Applies jobs to `batch`, which also collects the callers to notify after the commit.
     fn apply(
         &mut self,
-        store: &Inner,
-        group: &mut Vec<Queued>,
+        store: &StoreInner,
+        group: &mut Vec<QueuedJob>,
         batch: &mut Batch,
     ) -> Result<(), StoreError> {
         group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
-        while let Some((job, _room)) = group.pop() {
+        while let Some((job, _permit)) = group.pop() {
             match job {
                 Job::Coordinate {
                     key,
                     intent,
-                    stand_in_for,
+                    fallback_for: stand_in_for,
                     now_ms,
                     fresh_actor,
                     prepared,
                     synced,
                 } => {
-                    let chance = (now_ms, fresh_actor);
+                    let time_and_actor = (now_ms, fresh_actor);
                     let done = match stand_in_for {
-                        None => self.coordinate(store, batch, &key, &intent, chance),
-                        Some(home) => self.stand_in(store, batch, (home, &key), &intent, chance),
+                        None => self.coordinate(store, batch, &key, &intent, time_and_actor),
+                        Some(primary) => self.coordinate_as_fallback(
+                            store,
+                            batch,
+                            (primary, &key),
+                            &intent,
+                            time_and_actor,
+                        ),
                     };
                     match done {
                         Ok(done) => {
@@ -180,23 +190,23 @@ impl Writer {
                 }
                 Job::CoordinateAll { writes, now_ms, prepared, synced } => {
                     batch.synced.push(synced);
-                    let mut made = Vec::with_capacity(writes.len());
+                    let mut results = Vec::with_capacity(writes.len());
                     for (key, intent, fresh_actor) in writes {
-                        let chance = (now_ms, fresh_actor);
-                        match self.coordinate(store, batch, &key, &intent, chance) {
+                        let time_and_actor = (now_ms, fresh_actor);
+                        match self.coordinate(store, batch, &key, &intent, time_and_actor) {
                             Err(stopped) if !matches!(stopped, StoreError::Refused(_)) => {
                                 let _ = prepared.send(Err(stopped.clone()));
                                 return Err(stopped);
                             }
-                            done => made.push(done),
+                            done => results.push(done),
                         }
                     }
-                    let _ = prepared.send(Ok(made)); // the caller may have stopped waiting
+                    let _ = prepared.send(Ok(results)); // the caller may have stopped waiting
                 }
-                Job::Merge { objects, makes_whole, synced } => {
+                Job::Merge { objects, is_repair: makes_whole, synced } => {
                     batch.synced.push(synced);
                     for (key, object) in objects {
-                        self.additions.note(&object);
+                        self.additions.record_from(&object);
                         merge(store, batch, &key, &object, makes_whole)?;
                     }
                 }
@@ -206,9 +216,9 @@ impl Writer {
                     let _ = merged.send(outcome.clone()); // the caller may have stopped waiting
                     outcome?;
                 }
-                Job::Decide { key, ask, decided, synced } => {
+                Job::Paxos { key, request: ask, decided, synced } => {
                     batch.synced.push(synced);
-                    match decide(store, batch, &key, ask) {
+                    match apply_paxos_request(store, batch, &key, ask) {
                         Err(stopped) if !matches!(stopped, StoreError::BadRecord) => {
                             let _ = decided.send(Err(stopped.clone()));
                             return Err(stopped);
@@ -216,20 +226,20 @@ impl Writer {
                         outcome => _ = decided.send(outcome), // the caller may have stopped waiting
                     }
                 }
-                Job::ForgetBallots { through, synced } => {
+                Job::RaiseBallotFloor { through, synced } => {
                     batch.synced.push(synced);
-                    forget_ballots(store, batch, through);
+                    raise_ballot_floor(store, batch, through);
                 }
-                Job::Reap { key, digest, only_tombstone, synced } => {
+                Job::Remove { key, digest, only_tombstone, synced } => {
                     batch.synced.push(synced);
-                    reap(store, batch, (&key, digest), only_tombstone)?;
+                    remove_if_unchanged(store, batch, (&key, digest), only_tombstone)?;
                 }
                 Job::Retire { key, confirmed, synced } => {
                     batch.synced.push(synced);
                     retire::advance(store, batch, &key, confirmed)?;
                 }
-                Job::KeepHint { target, key, object, now_ms, synced } => {
-                    match keep_hint(store, batch, (target, &key), (&object, None), now_ms) {
+                Job::StoreHint { target, key, object, now_ms, synced } => {
+                    match store_hint(store, batch, (target, &key), (&object, None), now_ms) {
                         Ok(()) => batch.synced.push(synced),
                         Err(full @ StoreError::HintsFull) => drop(synced.send(Err(full))),
                         Err(stopped) => {
@@ -242,28 +252,28 @@ impl Writer {
                     batch.synced.push(synced);
                     drop_hint(store, batch, (target, &key), digest)?;
                 }
-                Job::Overflow { target, overflowed, synced } => {
+                Job::SetOverflow { target, overflowed, synced } => {
                     batch.synced.push(synced);
-                    batch.totals(store, target).overflowed = overflowed;
+                    batch.hint_totals(store, target).overflowed = overflowed;
                     if overflowed {
                         lock(&store.overflows).insert(target, clock::now());
                     }
                 }
-                Job::Fact { name, value, synced } => {
+                Job::PutNodeMetadata { name, value, synced } => {
                     batch.synced.push(synced);
-                    batch.fact(&name, value.into());
+                    batch.put_node_metadata(&name, value.into());
                 }
-                Job::Move { moved, done } => {
+                Job::Relocate { relocations: moved, done } => {
                     batch.synced.push(done);
                     for it in moved {
-                        shift(store, batch, it)?;
+                        relocate(store, batch, it)?;
                     }
                 }
-                Job::ShowDamage { key, synced } => {
+                Job::ExposeCorruption { key, synced } => {
                     batch.synced.push(synced);
-                    show_damage(store, batch, &key)?;
+                    expose_corruption(store, batch, &key)?;
                 }
-                Job::CountHints { done } => batch.counting.push(done),
+                Job::CountHints { done } => batch.hint_count_waiters.push(done),
                 Job::Checkpoint { done } => batch.checkpoints.push(done),
             }
         }
@@ -271,30 +281,31 @@ impl Writer {
     }
 
     /// Makes a commit group durable, and then visible to readers.
-    fn commit(&mut self, store: &Inner, batch: &mut Batch) -> Result<(), StoreError> {
+    fn commit(&mut self, store: &StoreInner, batch: &mut Batch) -> Result<(), StoreError> {
         for (target, totals) in batch.hints.clone() {
-            let (name, value) = hint_totals::fact_of(target, totals);
-            batch.fact(&name, value);
+            let (name, value) = hint_totals::to_entry(target, totals);
+            batch.put_node_metadata(&name, value);
         }
         if batch.log.is_empty() {
             return Ok(());
         }
-        store.ensure_room_for_log(self.log.room_for(&batch.log))?;
-        let writing = store.reserve.writing_log();
+        store.ensure_space_for_log(self.log.space_for_append(&batch.log))?;
+        let writing = store.reserve.lock_log();
         let began = clock::now();
         let written = self.log.append(&mut batch.log).and_then(|written| {
-            store.segments.wrote(written.0, self.log.written())?;
+            store.segments.set_written(written.0, self.log.active_bytes())?;
             Ok(written)
         });
         let (segment, offset) = written.map_err(|error| store.stop(&error))?;
         let took = began.elapsed();
-        store.activity.log.add(took);
-        self.linger = throttle::linger(batch.written.len(), took);
-        store.activity.writes.add_many(batch.written.len() as u64);
+        store.metrics.log.record(took);
+        self.linger = throttle::linger_time(batch.written.len(), took);
+        store.metrics.writes.increment_by(batch.written.len() as u64);
         drop(writing);
         store.position.store(self.log.position(), Ordering::Release);
         let written = std::mem::take(&mut batch.written).into_iter();
-        let written = written.map(|(entry, within)| entry.stored((segment, offset + within)));
+        let written =
+            written.map(|(entry, within)| entry.into_database_entry((segment, offset + within)));
         let written: Vec<Entry> = written.collect();
         let mut recent = write(&store.memtables);
         written.into_iter().for_each(|entry| recent.active.insert(entry));
@@ -304,109 +315,140 @@ impl Writer {
         }
         let mut hints = lock(&store.hints);
         hints.extend(std::mem::take(&mut batch.hints));
-        hints.retain(|_, totals| !totals.is_nothing());
-        if !batch.changes.is_empty() {
+        hints.retain(|_, totals| !totals.is_empty());
+        if !batch.hint_changes.is_empty() {
             let mut arcs = lock(&store.arcs);
-            batch.changes.drain(..).for_each(|change| arcs.change(&change));
-            arcs.keep_only(&hints);
+            batch.hint_changes.drain(..).for_each(|change| arcs.apply(&change));
+            arcs.retain_targets(&hints);
         }
         Ok(())
     }
 
     fn coordinate(
         &mut self,
-        store: &Inner,
+        store: &StoreInner,
         batch: &mut Batch,
         key: &Key,
-        intent: &Intent,
+        intent: &WriteIntent,
         (now_ms, fresh_actor): (u64, Actor),
-    ) -> Result<Prepared, StoreError> {
+    ) -> Result<PreparedWrite, StoreError> {
         let stored_key = Bytes::from(record::stored_key(key));
-        let without_values = |placed: &Placed| placed.before_write(intent);
-        let local = batch.current(store, &stored_key, without_values)?;
+        let without_values = |placed: &PointerRecord| placed.before_write(intent);
+        let local = batch.current_object(store, &stored_key, without_values)?;
         let is_new = local.is_none();
         let incarnation = *read(&store.incarnation);
-        let done = self.mint(batch, (key, local), intent, incarnation, (now_ms, fresh_actor))?;
+        let done = self.apply_client_write(
+            batch,
+            (key, local),
+            intent,
+            incarnation,
+            (now_ms, fresh_actor),
+        )?;
         let bytes = Bytes::from(record::encode(&stored_key, &done.object));
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
-        let amendment = batch.amendment(store, (Space::Records, &stored_key), &done.object)?;
-        batch.record(stored_key, amendment.unwrap_or(bytes), is_new);
-        retire::note(store, key, &done.object);
-        Ok(Prepared::new(encoded, &done, intent, now_ms))
+        let amendment = batch.amendment(store, (Namespace::Records, &stored_key), &done.object)?;
+        batch.put_record(stored_key, amendment.unwrap_or(bytes), is_new);
+        retire::add_candidate(store, key, &done.object);
+        Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
     }
 
     /// Coordinates a write as a fallback, because no replica is reachable. The hint for `primary`
     /// serves as this node's copy, so all writes share one actor until that hint is delivered.
-    fn stand_in(
+    fn coordinate_as_fallback(
         &mut self,
-        store: &Inner,
+        store: &StoreInner,
         batch: &mut Batch,
-        (home, key): (Uid, &Key),
-        intent: &Intent,
+        (primary, key): (Uid, &Key),
+        intent: &WriteIntent,
         (now_ms, fresh_actor): (u64, Actor),
-    ) -> Result<Prepared, StoreError> {
-        let hint_key = hint_totals::hint_key(home, &record::stored_key(key));
-        let hint = batch.newest(store, Space::Hints, &hint_key)?;
+    ) -> Result<PreparedWrite, StoreError> {
+        let hint_key = hint_totals::hint_key(primary, &record::stored_key(key));
+        let hint = batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
         let incarnation = *read(&store.incarnation);
-        let done = self.mint(batch, (key, local), intent, incarnation, (now_ms, fresh_actor))?;
-        keep_hint(store, batch, (home, key), (&done.object, done.object.mine()), now_ms)?;
-        Ok(Prepared::new(done.object.encode().into(), &done, intent, now_ms))
+        let done = self.apply_client_write(
+            batch,
+            (key, local),
+            intent,
+            incarnation,
+            (now_ms, fresh_actor),
+        )?;
+        store_hint(
+            store,
+            batch,
+            (primary, key),
+            (&done.object, done.object.local_actor()),
+            now_ms,
+        )?;
+        Ok(PreparedWrite::new(done.object.encode().into(), &done, intent, now_ms))
     }
 
     /// Applies a client's write to a copy, under a new dot unless it is a retry.
-    fn mint(
+    fn apply_client_write(
         &mut self,
         batch: &mut Batch,
         (key, local): (&Key, Option<Object>),
-        intent: &Intent,
+        intent: &WriteIntent,
         incarnation: Incarnation,
         (now_ms, fresh_actor): (u64, Actor),
-    ) -> Result<Coordinated, StoreError> {
-        let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
+    ) -> Result<AppliedWrite, StoreError> {
+        let minter = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
         let checksum = |number: &[u8]| record::value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
-            Action::Add(by) => self.additions.coordinate(local, (intent, by), checksum, minter)?,
-            Action::Write | Action::Touch => Object::coordinate(local, intent, minter)?,
+            WriteAction::Add(by) => {
+                self.additions.coordinate(local, (intent, by), checksum, minter)?
+            }
+            WriteAction::Write | WriteAction::Touch => Object::coordinate(local, intent, minter)?,
         };
         if let Some(ceiling) = done.ceiling {
-            batch.fact(FACT_CEILING, Bytes::copy_from_slice(&ceiling.0.to_be_bytes()));
+            batch.put_node_metadata(
+                CLOCK_CEILING_ENTRY,
+                Bytes::copy_from_slice(&ceiling.0.to_be_bytes()),
+            );
         }
         Ok(done)
     }
 
     /// Freezes the active memtable if it is full or a checkpoint has been requested. Also applies
     /// backpressure while merges or the previous checkpoint are behind.
-    fn freeze(&mut self, store: &Inner, asked: Vec<Synced>) {
+    fn freeze_if_needed(&mut self, store: &StoreInner, waiters: Vec<CompletionSender>) {
         let bytes = read(&store.memtables).active.bytes();
         // Repeated overwrites of one key grow the log but not the memtable.
-        let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
-        let taken = fill.saturating_sub(std::mem::replace(&mut self.fill, fill));
+        let usage = bytes.max(self.log.appended_bytes() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
+        let consumed = usage.saturating_sub(std::mem::replace(&mut self.buffer_usage, usage));
         let limit = store.options.write_buffer_bytes;
-        let merges = Duration::from_millis(store.merges_owed_ms.load(Ordering::Relaxed));
-        let left = (2 * limit).saturating_sub(fill);
-        std::thread::sleep(self.throttle.wait(self.went_on.elapsed(), (taken, left), merges));
-        self.went_on = clock::now();
+        let merges = Duration::from_millis(store.merge_backlog_ms.load(Ordering::Relaxed));
+        let remaining = (2 * limit).saturating_sub(usage);
+        std::thread::sleep(self.throttle.next_delay(
+            self.resumed_at.elapsed(),
+            (consumed, remaining),
+            merges,
+        ));
+        self.resumed_at = clock::now();
         if !merges.is_zero() {
-            self.checkpoint_began = self.went_on;
+            self.checkpoint_began = self.resumed_at;
         }
         // Freezing starts a new segment, so freeze slightly early instead of just after a rotation.
-        let is_convenient = || {
+        let should_freeze_early = || {
             self.log.is_nearly_full()
-                && fill >= limit / 8 * 7
+                && usage >= limit / 8 * 7
                 && lock(&store.checkpoint).segments.is_none()
         };
-        if asked.is_empty() && fill < limit && !is_convenient() {
+        if waiters.is_empty() && usage < limit && !should_freeze_early() {
             return;
         }
-        let is_last = lock(&store.jobs).is_none();
+        let is_closing = lock(&store.jobs).is_none();
         let mut checkpoint = lock(&store.checkpoint);
-        if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
+        if checkpoint.segments.is_some() && usage < 2 * limit && !is_closing {
             // The previous checkpoint is still running, and the write buffer still has space.
-            checkpoint.next.extend(asked);
+            checkpoint.next_waiters.extend(waiters);
             if merges.is_zero() {
-                let pause = throttle::pause(taken, left, self.checkpoint_began.elapsed());
+                let pause = throttle::checkpoint_pause(
+                    consumed,
+                    remaining,
+                    self.checkpoint_began.elapsed(),
+                );
                 drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
             }
             return;
@@ -417,31 +459,31 @@ impl Writer {
         }
         let stopped = store.stopped.borrow().clone();
         if let Some(why) = stopped {
-            return answer_all(asked, &Err(StoreError::Stopped(why)));
+            return notify_all(waiters, &Err(StoreError::Stopped(why)));
         }
         if read(&store.memtables).active.is_empty() {
-            if is_last {
-                return answer_all(asked, &Ok(()));
+            if is_closing {
+                return notify_all(waiters, &Ok(()));
             }
-            checkpoint.asked.extend(asked);
+            checkpoint.merge_waiters.extend(waiters);
             drop(checkpoint);
             return store.checkpoint_changed.notify_all();
         }
-        let rotated = store.ensure_room_for_log(self.log.room_for_next()).and_then(|()| {
-            let _writing = store.reserve.writing_log();
+        let rotated = store.ensure_space_for_log(self.log.space_for_rotation()).and_then(|()| {
+            let _writing = store.reserve.lock_log();
             self.log.rotate().map_err(|error| store.stop(&error))
         });
         match rotated {
-            Err(error) => answer_all(asked, &Err(error)),
+            Err(error) => notify_all(waiters, &Err(error)),
             Ok(segments) => {
-                (self.fill, self.checkpoint_began) = (0, clock::now());
+                (self.buffer_usage, self.checkpoint_began) = (0, clock::now());
                 let mut recent = write(&store.memtables);
                 recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
                 drop(recent);
-                store.first_recent.store(self.log.number(), Ordering::Release);
+                store.first_active_segment.store(self.log.active_segment(), Ordering::Release);
                 checkpoint.segments = Some(segments);
-                checkpoint.keys = store.keys();
-                checkpoint.waiting.extend(asked);
+                checkpoint.keys = store.key_counts();
+                checkpoint.waiting.extend(waiters);
                 drop(checkpoint);
                 store.checkpoint_changed.notify_all();
             }

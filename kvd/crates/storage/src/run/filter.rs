@@ -11,7 +11,7 @@ const WORDS: usize = 8;
 const LINE_BITS: u64 = 512;
 
 /// The number of keys per filter line, which gives a false positive rate of a few per thousand.
-const KEYS_A_LINE: usize = 36;
+const KEYS_PER_LINE: usize = 36;
 
 /// The number of bits set per key, and the number of hash bits that select each of them.
 const PROBES: usize = 7;
@@ -39,23 +39,23 @@ fn bits(hash: u64) -> [u64; WORDS] {
     line
 }
 
-fn line_of(hash: u64, lines: usize) -> usize {
+fn line_index(hash: u64, lines: usize) -> usize {
     ((u128::from(hash) * lines as u128) >> 64) as usize
 }
 
 impl Filter {
     /// Builds a filter for the keys with these hashes.
-    pub(super) fn of(hashes: &[u64]) -> Self {
-        let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_A_LINE)]);
+    pub(super) fn from_hashes(hashes: &[u64]) -> Self {
+        let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_PER_LINE)]);
         for hash in hashes {
-            let line = line_of(*hash, filter.0.len());
+            let line = line_index(*hash, filter.0.len());
             filter.0[line].iter_mut().zip(bits(*hash)).for_each(|(word, bits)| *word |= bits);
         }
         filter
     }
 
-    pub(super) fn may_have(&self, hash: u64) -> bool {
-        let line = self.0.get(line_of(hash, self.0.len()));
+    pub(super) fn may_contain(&self, hash: u64) -> bool {
+        let line = self.0.get(line_index(hash, self.0.len()));
         line.is_some_and(|line| line.iter().zip(bits(hash)).all(|(word, bits)| word & bits == bits))
     }
 
@@ -83,13 +83,13 @@ impl SharedFilter {
     /// Creates an empty filter sized for `keys` keys, using at most `bytes_max` bytes. With twice
     /// as many keys, the false positive rate rises to a few percent.
     pub fn new(keys: usize, bytes_max: usize) -> Self {
-        let lines = keys.div_ceil(KEYS_A_LINE).min(bytes_max / (8 * WORDS)).max(1);
+        let lines = keys.div_ceil(KEYS_PER_LINE).min(bytes_max / (8 * WORDS)).max(1);
         Self((0..lines).map(|_| Default::default()).collect())
     }
 
     /// Adds the key with this [`hash`]. Returns whether the filter reported it as absent before.
     pub fn add(&self, hash: u64) -> bool {
-        let is_new = !self.may_have(hash);
+        let is_new = !self.may_contain(hash);
         if is_new {
             self.words(hash).for_each(|(word, bits)| _ = word.fetch_or(bits, Ordering::Relaxed));
         }
@@ -97,12 +97,12 @@ impl SharedFilter {
     }
 
     /// Returns whether the key with this [`hash`] may have been added.
-    pub fn may_have(&self, hash: u64) -> bool {
+    pub fn may_contain(&self, hash: u64) -> bool {
         self.words(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
     }
 
     fn words(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
-        self.0[line_of(hash, self.0.len())].iter().zip(bits(hash))
+        self.0[line_index(hash, self.0.len())].iter().zip(bits(hash))
     }
 }
 
@@ -111,17 +111,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_there_is_found_and_little_else() {
+    fn filter_has_no_false_negatives_and_few_false_positives() {
         let hashes = |from: u32| (from..from + 10_000).map(|it| hash(&it.to_be_bytes()));
-        let filter = Filter::of(&hashes(0).collect::<Vec<_>>());
-        assert!(hashes(0).all(|hash| filter.may_have(hash)));
-        let wrongly = hashes(10_000).filter(|hash| filter.may_have(*hash)).count();
+        let filter = Filter::from_hashes(&hashes(0).collect::<Vec<_>>());
+        assert!(hashes(0).all(|hash| filter.may_contain(hash)));
+        let wrongly = hashes(10_000).filter(|hash| filter.may_contain(*hash)).count();
         assert!(wrongly < 100, "{wrongly} false positives in 10,000 lookups");
-        assert!(!Filter::default().may_have(hash(b"")));
+        assert!(!Filter::default().may_contain(hash(b"")));
     }
 
     #[test]
-    fn a_hash_is_the_same_for_good() {
+    fn filter_hash_is_stable() {
         assert_eq!(hash(b"key"), 16_096_343_404_774_037_440);
     }
 }

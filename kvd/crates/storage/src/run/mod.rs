@@ -14,7 +14,7 @@ mod filter;
 
 pub use filter::{SharedFilter, hash};
 
-use super::sorted_map::head;
+use super::sorted_map::key_prefix;
 use bytes::{Buf, BufMut, Bytes};
 use filter::Filter;
 
@@ -22,21 +22,22 @@ use filter::Filter;
 /// overhead, a block fills two pages.
 const BLOCK_BYTES_MAX: usize = 8 * 1024 - 64;
 
-const BLOCK_HEAD_BYTES: usize = 4 + 4;
-const ENDS_BYTES: usize = 4 + 4;
+const BLOCK_HEADER_BYTES: usize = 4 + 4;
+const OFFSETS_BYTES: usize = 4 + 4;
 
 /// A block under construction.
 #[derive(Default)]
-struct Building {
+struct BlockBuilder {
     ends: Vec<u8>,
     keys: Vec<u8>,
     values: Vec<u8>,
 }
 
-impl Building {
-    fn has_room(&self, key: &[u8], value: &[u8]) -> bool {
-        let more = ENDS_BYTES + key.len() + value.len();
-        let bytes = BLOCK_HEAD_BYTES + self.ends.len() + self.keys.len() + self.values.len() + more;
+impl BlockBuilder {
+    fn can_fit(&self, key: &[u8], value: &[u8]) -> bool {
+        let more = OFFSETS_BYTES + key.len() + value.len();
+        let bytes =
+            BLOCK_HEADER_BYTES + self.ends.len() + self.keys.len() + self.values.len() + more;
         self.ends.is_empty() || bytes <= BLOCK_BYTES_MAX
     }
 
@@ -50,9 +51,9 @@ impl Building {
     fn take(&mut self) -> Vec<u8> {
         let Self { ends, keys, values } = std::mem::take(self);
         let mut block =
-            Vec::with_capacity(BLOCK_HEAD_BYTES + ends.len() + keys.len() + values.len());
+            Vec::with_capacity(BLOCK_HEADER_BYTES + ends.len() + keys.len() + values.len());
         block.put_u32(0); // placeholder for the checksum
-        block.put_u32((ends.len() / ENDS_BYTES) as u32);
+        block.put_u32((ends.len() / OFFSETS_BYTES) as u32);
         block.put_slice(&ends);
         block.put_slice(&keys);
         let checksum = crc32fast::hash(&block[4..]);
@@ -72,21 +73,21 @@ pub struct Block<'a> {
 impl<'a> Block<'a> {
     /// Parses and verifies a block. Returns `None` if it is corrupt.
     pub fn open(bytes: &'a [u8]) -> Option<Self> {
-        let (mut head, rest) = bytes.split_at_checked(BLOCK_HEAD_BYTES)?;
+        let (mut head, rest) = bytes.split_at_checked(BLOCK_HEADER_BYTES)?;
         let (expected, records) = (head.get_u32(), head.get_u32());
-        let (ends, rest) = rest.split_at_checked(records as usize * ENDS_BYTES)?;
-        let keys_end = ends.last_chunk::<ENDS_BYTES>().map_or(0, |last| u32_at(last, 0));
+        let (ends, rest) = rest.split_at_checked(records as usize * OFFSETS_BYTES)?;
+        let keys_end = ends.last_chunk::<OFFSETS_BYTES>().map_or(0, |last| u32_at(last, 0));
         let (keys, values) = rest.split_at_checked(keys_end)?;
-        let proven = BLOCK_HEAD_BYTES + ends.len() + keys.len();
+        let checksummed_len = BLOCK_HEADER_BYTES + ends.len() + keys.len();
         let block = Self { ends, keys, values };
-        (crc32fast::hash(&bytes[4..proven]) == expected && block.has_valid_offsets())
+        (crc32fast::hash(&bytes[4..checksummed_len]) == expected && block.has_valid_offsets())
             .then_some(block)
     }
 
     /// Returns whether the offsets are in order and end with the values, so that every record is in
     /// bounds.
     fn has_valid_offsets(&self) -> bool {
-        let mut offsets = self.ends.as_chunks::<ENDS_BYTES>().0.iter();
+        let mut offsets = self.ends.as_chunks::<OFFSETS_BYTES>().0.iter();
         let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
             let (key_end, value_end) = (u32_at(ends, 0), u32_at(ends, 4));
             (key_start <= key_end && value_start <= value_end).then_some((key_end, value_end))
@@ -95,13 +96,13 @@ impl<'a> Block<'a> {
     }
 
     fn len(&self) -> usize {
-        self.ends.len() / ENDS_BYTES
+        self.ends.len() / OFFSETS_BYTES
     }
 
     /// Returns the key and value of the record at index `at`.
     fn record(&self, at: usize) -> (&'a [u8], &'a [u8]) {
         let ends = |at: usize| {
-            let ends = &self.ends[at * ENDS_BYTES..][..ENDS_BYTES];
+            let ends = &self.ends[at * OFFSETS_BYTES..][..OFFSETS_BYTES];
             (u32_at(ends, 0), u32_at(ends, 4))
         };
         let (key, value) = at.checked_sub(1).map_or((0, 0), ends);
@@ -136,30 +137,32 @@ fn u32_at(bytes: &[u8], at: usize) -> usize {
 
 /// The header of a run: its record count, Bloom filter and block index.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Head {
+pub struct RunHeader {
     /// The number of records in the run.
     pub records: u64,
     filter: Filter,
     /// The first key of each block, paired with its 16-byte prefix, which decides most comparisons.
-    firsts: Vec<(u128, Bytes)>,
+    first_keys: Vec<(u128, Bytes)>,
 }
 
-impl Head {
+impl RunHeader {
     /// Returns the number of blocks in the run.
     pub fn blocks(&self) -> usize {
-        self.firsts.len()
+        self.first_keys.len()
     }
 
     /// Returns whether the run may contain a key with this [`hash`].
-    pub fn may_have(&self, hash: u64) -> bool {
-        self.filter.may_have(hash)
+    pub fn may_contain(&self, hash: u64) -> bool {
+        self.filter.may_contain(hash)
     }
 
     /// Returns the index of the only block that can contain `key`, or `None` if the key precedes
     /// the run.
-    pub fn block_of(&self, key: &[u8]) -> Option<usize> {
-        let wanted = (head(key), key);
-        self.firsts.partition_point(|(head, first)| (*head, &first[..]) <= wanted).checked_sub(1)
+    pub fn find_block(&self, key: &[u8]) -> Option<usize> {
+        let target = (key_prefix(key), key);
+        self.first_keys
+            .partition_point(|(head, first)| (*head, &first[..]) <= target)
+            .checked_sub(1)
     }
 
     /// Encodes the header for storage.
@@ -168,8 +171,8 @@ impl Head {
         out.put_u32(0); // placeholder for the checksum
         out.put_u64(self.records);
         self.filter.encode_into(&mut out);
-        out.put_u32(self.firsts.len() as u32);
-        for (_, first) in &self.firsts {
+        out.put_u32(self.first_keys.len() as u32);
+        for (_, first) in &self.first_keys {
             out.put_u32(first.len() as u32);
             out.put_slice(first);
         }
@@ -185,34 +188,33 @@ impl Head {
         }
         let records = bytes.try_get_u64().ok()?;
         let filter = Filter::decode_from(&mut bytes)?;
-        let mut firsts = Vec::new();
+        let mut first_keys = Vec::new();
         for _ in 0..bytes.try_get_u32().ok()? {
             let length = bytes.try_get_u32().ok()? as usize;
             let (first, rest) = bytes.split_at_checked(length)?;
-            firsts.push((head(first), Bytes::copy_from_slice(first)));
+            first_keys.push((key_prefix(first), Bytes::copy_from_slice(first)));
             bytes = rest;
         }
-        bytes.is_empty().then_some(Self { records, filter, firsts })
+        bytes.is_empty().then_some(Self { records, filter, first_keys })
     }
 }
 
 /// Builds a run from records that are supplied in key order.
 #[derive(Default)]
-pub struct Writer {
-    head: Head,
+pub struct RunBuilder {
+    head: RunHeader,
     hashes: Vec<u64>,
-    building: Building,
+    block: BlockBuilder,
 }
 
-impl Writer {
+impl RunBuilder {
     /// Appends a record. If the record starts a new block, returns the completed previous block.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        let full =
-            if self.building.has_room(key, value) { None } else { Some(self.building.take()) };
-        if self.building.ends.is_empty() {
-            self.head.firsts.push((head(key), Bytes::copy_from_slice(key)));
+        let full = if self.block.can_fit(key, value) { None } else { Some(self.block.take()) };
+        if self.block.ends.is_empty() {
+            self.head.first_keys.push((key_prefix(key), Bytes::copy_from_slice(key)));
         }
-        self.building.push(key, value);
+        self.block.push(key, value);
         self.hashes.push(hash(key));
         self.head.records += 1;
         full
@@ -224,9 +226,9 @@ impl Writer {
     }
 
     /// Finishes the run, and returns its last block and its header.
-    pub fn finish(mut self) -> (Vec<u8>, Head) {
-        self.head.filter = Filter::of(&self.hashes);
-        (self.building.take(), self.head)
+    pub fn finish(mut self) -> (Vec<u8>, RunHeader) {
+        self.head.filter = Filter::from_hashes(&self.hashes);
+        (self.block.take(), self.head)
     }
 }
 
@@ -246,8 +248,8 @@ mod tests {
         prop::collection::btree_map(key, value, 1..200)
     }
 
-    fn written(records: &BTreeMap<Vec<u8>, Vec<u8>>) -> (Vec<Vec<u8>>, Head) {
-        let mut writer = Writer::default();
+    fn build_run(records: &BTreeMap<Vec<u8>, Vec<u8>>) -> (Vec<Vec<u8>>, RunHeader) {
+        let mut writer = RunBuilder::default();
         let full = records.iter().filter_map(|(key, value)| writer.push(key, value));
         let mut blocks: Vec<Vec<u8>> = full.collect();
         let (last, head) = writer.finish();
@@ -257,45 +259,45 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_run_has_what_was_written_and_nothing_else(
+        fn run_contains_exactly_the_written_records(
             records in records(), other in prop::collection::vec(0..4_u8, 0..40)
         ) {
-            let (blocks, head) = written(&records);
-            prop_assert_eq!(Head::decode(&head.encode()), Some(head.clone()));
+            let (blocks, head) = build_run(&records);
+            prop_assert_eq!(RunHeader::decode(&head.encode()), Some(head.clone()));
             prop_assert_eq!((head.blocks(), head.records), (blocks.len(), records.len() as u64));
             let opened: Vec<Block<'_>> = blocks.iter().map(|it| Block::open(it).unwrap()).collect();
             let all = opened.iter().flat_map(Block::records);
             prop_assert!(all.eq(records.iter().map(|(key, value)| (&key[..], &value[..]))));
             for key in records.keys().chain([&other]) {
-                let found = head.block_of(key).and_then(|block| opened[block].get(key));
+                let found = head.find_block(key).and_then(|block| opened[block].get(key));
                 prop_assert_eq!(found, records.get(key).map(|value| &value[..]));
-                prop_assert!(found.is_none() || head.may_have(hash(key)));
+                prop_assert!(found.is_none() || head.may_contain(hash(key)));
             }
         }
 
         #[test]
-        fn a_block_whose_keys_are_damaged_is_refused(records in records(), at in any::<prop::sample::Index>()) {
-            let (blocks, head) = written(&records);
-            let mut damaged = head.encode();
-            let place = at.index(damaged.len());
-            damaged[place] ^= 1;
-            prop_assert_eq!(Head::decode(&damaged), None);
-            let mut damaged = blocks[0].clone();
-            let keys_end = damaged.len() - Block::open(&blocks[0]).unwrap().values.len();
-            let place = at.index(keys_end);
-            damaged[place] ^= 1;
-            prop_assert!(Block::open(&damaged).is_none());
+        fn corrupt_block_keys_and_corrupt_headers_are_rejected(records in records(), at in any::<prop::sample::Index>()) {
+            let (blocks, head) = build_run(&records);
+            let mut corrupt = head.encode();
+            let offset = at.index(corrupt.len());
+            corrupt[offset] ^= 1;
+            prop_assert_eq!(RunHeader::decode(&corrupt), None);
+            let mut corrupt = blocks[0].clone();
+            let keys_end = corrupt.len() - Block::open(&blocks[0]).unwrap().values.len();
+            let offset = at.index(keys_end);
+            corrupt[offset] ^= 1;
+            prop_assert!(Block::open(&corrupt).is_none());
         }
     }
 
-    fn small_run() -> (Vec<Vec<u8>>, Head) {
-        written(&(0..6).map(|number| (vec![number; 12], vec![number; number.into()])).collect())
+    fn small_run() -> (Vec<Vec<u8>>, RunHeader) {
+        build_run(&(0..6).map(|number| (vec![number; 12], vec![number; number.into()])).collect())
     }
 
     /// Recomputes the checksum of a block over the bytes that its own fields declare.
     fn reseal_block(block: &mut [u8]) -> Option<()> {
-        let ends = BLOCK_HEAD_BYTES + u32_at(block.get(4..)?, 0) * ENDS_BYTES;
-        let last = block.get(BLOCK_HEAD_BYTES..ends)?.last_chunk::<ENDS_BYTES>();
+        let ends = BLOCK_HEADER_BYTES + u32_at(block.get(4..)?, 0) * OFFSETS_BYTES;
+        let last = block.get(BLOCK_HEADER_BYTES..ends)?.last_chunk::<OFFSETS_BYTES>();
         let keys_end = ends + last.map_or(0, |last| u32_at(last, 0));
         let checksum = crc32fast::hash(block.get(4..keys_end)?);
         block[..4].copy_from_slice(&checksum.to_be_bytes());
@@ -320,11 +322,11 @@ mod tests {
             if let Some((checksum, rest)) = bytes.split_first_chunk_mut() {
                 *checksum = crc32fast::hash(rest).to_be_bytes();
             }
-            let Some(head) = Head::decode(&bytes) else { return false };
+            let Some(head) = RunHeader::decode(&bytes) else { return false };
             assert_eq!(head.encode(), bytes);
             for key in [&[][..], &[3; 12], &[0xff; 20]] {
-                head.may_have(hash(key));
-                assert!(head.block_of(key).is_none_or(|block| block < head.blocks()));
+                head.may_contain(hash(key));
+                assert!(head.find_block(key).is_none_or(|block| block < head.blocks()));
             }
             true
         });

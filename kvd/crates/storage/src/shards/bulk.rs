@@ -13,20 +13,20 @@ const PAGE_BYTES: usize = 4096;
 
 /// A range is rewritten only if it contains at most this many existing bytes per written entry. At
 /// two written entries per page, insertion would modify six pages in seven.
-const BYTES_AN_ENTRY: usize = PAGE_BYTES / 2;
+const BYTES_PER_ENTRY_MAX: usize = PAGE_BYTES / 2;
 
 /// The minimum number of entries for a rewrite. Fewer entries give no reliable estimate of their
 /// density.
 const ENTRIES_MIN: usize = 32;
 
-type Bytewise<'a> = Table<'a, &'static [u8], &'static [u8]>;
+type ByteTable<'a> = Table<'a, &'static [u8], &'static [u8]>;
 
 /// A key and its value. An empty value removes the key.
 pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
 
 /// The strategy for writing entries to a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Method {
+pub(super) enum WriteMethod {
     /// Rewrites the entries' key range if that is cheaper. Valid only inside [`begin_with`].
     Rewrite,
     /// Inserts the entries one by one.
@@ -39,28 +39,28 @@ pub(super) enum Method {
 /// In that case the transaction is rolled back, and `work` runs again with plain inserts.
 pub(super) fn begin_with<T>(
     database: &Database,
-    mut work: impl FnMut(&WriteTransaction, Method) -> Result<T, DatabaseError>,
+    mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<T, DatabaseError>,
 ) -> Result<(WriteTransaction, T), DatabaseError> {
     let transaction = database.begin_write()?;
-    match work(&transaction, Method::Rewrite) {
+    match work(&transaction, WriteMethod::Rewrite) {
         Err(DatabaseError::UnorderedKey) => transaction.abort()?,
         outcome => return Ok((transaction, outcome?)),
     }
     let transaction = database.begin_write()?;
-    let outcome = work(&transaction, Method::Insert)?;
+    let outcome = work(&transaction, WriteMethod::Insert)?;
     Ok((transaction, outcome))
 }
 
 /// Writes entries to a table, and calls `replaced` with each entry and the previous value of its
 /// key.
 pub(super) fn write(
-    table: &mut Bytewise<'_>,
+    table: &mut ByteTable<'_>,
     entries: &[Entry<'_>],
-    method: Method,
+    method: WriteMethod,
     mut replaced: impl FnMut(Entry<'_>, Option<Bytes>) -> Result<(), DatabaseError>,
 ) -> Result<(), DatabaseError> {
-    if method == Method::Rewrite
-        && let Some(range) = Range::to_rewrite(table, entries)?
+    if method == WriteMethod::Rewrite
+        && let Some(range) = RangeCopy::to_rewrite(table, entries)?
     {
         return range.rewrite(table, entries, replaced);
     }
@@ -72,7 +72,7 @@ pub(super) fn write(
 }
 
 /// An in-memory copy of a table's entries between two keys, inclusive.
-struct Range<'a> {
+struct RangeCopy<'a> {
     first: &'a [u8],
     last: &'a [u8],
     bytes: Vec<u8>,
@@ -80,14 +80,14 @@ struct Range<'a> {
     offsets: Vec<[usize; 3]>,
 }
 
-impl<'a> Range<'a> {
+impl<'a> RangeCopy<'a> {
     /// Copies the key range that `entries` span, if it should be rewritten.
     ///
     /// Returns `None` if the entries are too sparse, or if a corrupt key in or near the range is
     /// out of order. Such a key would misdirect the cursor and spread corruption from one page to
     /// the whole range.
     fn to_rewrite(
-        table: &Bytewise<'_>,
+        table: &ByteTable<'_>,
         entries: &[Entry<'a>],
     ) -> Result<Option<Self>, DatabaseError> {
         if entries.len() < ENTRIES_MIN || !entries.is_sorted_by(|a, b| a.0 < b.0) {
@@ -100,13 +100,13 @@ impl<'a> Range<'a> {
         while let Some((key, value)) = cursor.next()? {
             let (key, value) = (key.value(), value.value());
             if key > last {
-                if margin.is_passed_with(key, value) {
+                if margin.advance(key, value) {
                     break;
                 }
                 continue;
             }
             passed += entries[passed..].iter().take_while(|entry| entry.0 <= key).count();
-            let bytes_max = BYTES_AN_ENTRY * (passed + ENTRIES_MIN).min(entries.len());
+            let bytes_max = BYTES_PER_ENTRY_MAX * (passed + ENTRIES_MIN).min(entries.len());
             let is_sparse = range.bytes.len() + key.len() + value.len() > bytes_max;
             if is_sparse || margin.entries > 0 || !range.push(key, value) {
                 return Ok(None);
@@ -118,7 +118,7 @@ impl<'a> Range<'a> {
             if key.value() >= first {
                 return Ok(None);
             }
-            if margin.is_passed_with(key.value(), value.value()) {
+            if margin.advance(key.value(), value.value()) {
                 break;
             }
         }
@@ -140,32 +140,32 @@ impl<'a> Range<'a> {
 
     fn rewrite(
         self,
-        table: &mut Bytewise<'_>,
+        table: &mut ByteTable<'_>,
         entries: &[Entry<'_>],
         mut replaced: impl FnMut(Entry<'_>, Option<Bytes>) -> Result<(), DatabaseError>,
     ) -> Result<(), DatabaseError> {
         let bytes = Bytes::from(self.bytes);
         let entry = |&[key, value, end]: &[usize; 3]| (&bytes[key..value], &bytes[value..end]);
-        let mut olds = self.offsets.iter().map(entry).peekable();
+        let mut old_entries = self.offsets.iter().map(entry).peekable();
         // redb seeks again during removal and trusts the result. Ensure that only copied entries
         // are removed.
-        let (mut copied, mut is_astray) = (olds.clone(), false);
+        let (mut copied, mut is_misdirected) = (old_entries.clone(), false);
         table.retain_in(self.first..=self.last, |key, _| {
-            is_astray |= copied.next().is_none_or(|old| old.0 != key);
-            is_astray
+            is_misdirected |= copied.next().is_none_or(|old| old.0 != key);
+            is_misdirected
         })?;
-        if is_astray || copied.next().is_some() {
+        if is_misdirected || copied.next().is_some() {
             return Err(DatabaseError::UnorderedKey);
         }
         let mut cursor = table.lower_bound_mut(Bound::Included(self.first))?;
         for &(key, value) in entries {
-            while let Some((key, value)) = olds.next_if(|old| old.0 < key) {
+            while let Some((key, value)) = old_entries.next_if(|old| old.0 < key) {
                 cursor.insert_before(key, value)?;
             }
             if !value.is_empty() {
                 cursor.insert_before(key, value)?;
             }
-            let old = olds.next_if(|old| old.0 == key);
+            let old = old_entries.next_if(|old| old.0 == key);
             replaced((key, value), old.map(|old| bytes.slice_ref(old.1)))?;
         }
         Ok(cursor.close()?)
@@ -181,7 +181,7 @@ struct Margin {
 }
 
 impl Margin {
-    fn is_passed_with(&mut self, key: &[u8], value: &[u8]) -> bool {
+    fn advance(&mut self, key: &[u8], value: &[u8]) -> bool {
         self.entries += 1;
         self.bytes += key.len() + value.len();
         self.entries > 1 && self.bytes > 2 * PAGE_BYTES
@@ -218,24 +218,24 @@ mod tests {
     /// Writes and commits the entries, and returns their previous values.
     fn commit(database: &Database, map: &Map) -> Vec<Option<Vec<u8>>> {
         let written = begin_with(database, |transaction, method| {
-            let mut olds = Vec::new();
+            let mut old_entries = Vec::new();
             write(&mut transaction.open_table(RECORDS)?, &entries(map), method, |_, old| {
-                olds.push(old.map(Vec::from));
+                old_entries.push(old.map(Vec::from));
                 Ok(())
             })?;
-            Ok(olds)
+            Ok(old_entries)
         });
-        let (transaction, olds) = written.unwrap();
+        let (transaction, old_entries) = written.unwrap();
         transaction.commit().unwrap();
-        olds
+        old_entries
     }
 
-    fn look<T>(database: &Database, at: impl FnOnce(&Bytewise<'_>) -> T) -> T {
+    fn inspect<T>(database: &Database, at: impl FnOnce(&ByteTable<'_>) -> T) -> T {
         at(&database.begin_write().unwrap().open_table(RECORDS).unwrap())
     }
 
     fn is_rewritten(database: &Database, map: &Map) -> bool {
-        look(database, |table| Range::to_rewrite(table, &entries(map)).unwrap().is_some())
+        inspect(database, |table| RangeCopy::to_rewrite(table, &entries(map)).unwrap().is_some())
     }
 
     #[test]
@@ -244,13 +244,13 @@ mod tests {
         for first in 0..3 {
             commit(&database, &numbered((first..6000).step_by(3)));
         }
-        let stats = look(&database, |table| table.stats().unwrap());
+        let stats = inspect(&database, |table| table.stats().unwrap());
         let percent = 100 * stats.stored_bytes() / (stats.leaf_pages() * PAGE_BYTES as u64);
         assert!(percent >= 90, "{percent} % full");
     }
 
     #[test]
-    fn entries_far_apart_leave_the_pages_between_them_alone() {
+    fn sparse_entries_do_not_trigger_a_rewrite() {
         let database = in_memory();
         commit(&database, &numbered(0..6000));
         assert!(is_rewritten(&database, &numbered((0..6000).step_by(10))));
@@ -258,7 +258,7 @@ mod tests {
     }
 
     /// Returns the contents of a database file whose table has `keys` keys.
-    fn file_of(keys: usize) -> Vec<u8> {
+    fn database_file(keys: usize) -> Vec<u8> {
         let file = tempfile::NamedTempFile::new().unwrap();
         commit(&Database::create(&file).unwrap(), &numbered(0..keys));
         std::fs::read(file).unwrap()
@@ -266,7 +266,7 @@ mod tests {
 
     /// Returns two corrupt copies of a database. The key at offset `at` sorts before all other keys
     /// in one, and after them in the other.
-    fn damaged(file: &[u8], at: usize) -> [Database; 2] {
+    fn corrupted_copies(file: &[u8], at: usize) -> [Database; 2] {
         [b"c", b"o"].map(|byte| {
             let memory = InMemoryBackend::new();
             memory.set_len(file.len() as u64).unwrap();
@@ -277,34 +277,34 @@ mod tests {
     }
 
     #[test]
-    fn no_range_is_rewritten_around_a_key_that_is_out_of_order() {
-        let file = file_of(400);
+    fn range_with_an_out_of_order_key_is_not_rewritten() {
+        let file = database_file(400);
         for number in [102, 150, 197] {
             let in_leaf = [key(number), key(number + 1)].concat();
             let at = file.windows(in_leaf.len()).position(|it| it == in_leaf).unwrap();
-            for database in damaged(&file, at) {
+            for database in corrupted_copies(&file, at) {
                 assert!(!is_rewritten(&database, &numbered(100..200)), "key {number}");
             }
         }
     }
 
     #[test]
-    fn a_damaged_branch_costs_no_entry() {
+    fn corrupt_branch_page_loses_no_entries() {
         const BRANCH: u8 = 2;
-        let file = file_of(400);
+        let file = database_file(400);
         let is_in_branch = |at: &usize| {
             file[at / PAGE_BYTES * PAGE_BYTES] == BRANCH && file[*at..].starts_with(b"key-")
         };
         let separators: Vec<usize> = (0..file.len()).filter(is_in_branch).collect();
         assert!(separators.len() > 10);
         for (at, first) in separators.into_iter().flat_map(|at| [(at, 10), (at, 290)]) {
-            for database in damaged(&file, at) {
+            for database in corrupted_copies(&file, at) {
                 let more = numbered(first..first + 110);
                 if !is_rewritten(&database, &more) {
                     continue; // the first seek detected the corruption
                 }
                 commit(&database, &more);
-                let left = look(&database, |table| -> BTreeSet<Vec<u8>> {
+                let left = inspect(&database, |table| -> BTreeSet<Vec<u8>> {
                     table.iter().unwrap().map(|it| it.unwrap().0.value().to_vec()).collect()
                 });
                 assert_eq!(left.len(), 400, "byte {at}, from key {first}");
@@ -324,14 +324,14 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn the_table_is_as_if_each_were_inserted(all in prop::collection::vec(writes(), 1..8)) {
+        fn bulk_write_is_equivalent_to_individual_inserts(all in prop::collection::vec(writes(), 1..8)) {
             let (database, mut model) = (in_memory(), Map::new());
             for writes in all {
-                let olds: Vec<_> = writes.keys().map(|key| model.get(key).cloned()).collect();
-                prop_assert_eq!(commit(&database, &writes), olds);
+                let old_entries: Vec<_> = writes.keys().map(|key| model.get(key).cloned()).collect();
+                prop_assert_eq!(commit(&database, &writes), old_entries);
                 model.extend(writes);
                 model.retain(|_, value| !value.is_empty());
-                let found = look(&database, |table| -> Map {
+                let found = inspect(&database, |table| -> Map {
                     assert_eq!(table.len().unwrap(), model.len() as u64);
                     let get = |key: Vec<u8>| Some((key.clone(), table.get(&key[..]).unwrap()?.value().to_vec()));
                     (0..700).map(key).filter_map(get).collect()

@@ -9,17 +9,17 @@
 //! A crash leaves either the old file or the renamed new file, and both have the same contents. An
 //! unfinished copy is removed at the next startup.
 
-use super::bulk::Method;
+use super::bulk::WriteMethod;
 use super::runs::{self, RUNS};
 use super::tables::{self, HINTS, RECORDS, table};
 use super::{
-    Brought, DatabaseError, META, META_STOP_MARK, Merged, SHARDS, Shard, Shards, guarded,
-    open_shard, part, shard_name,
+    DatabaseError, FlushTarget, META, META_STOP_MARK, MergedRecords, SHARDS, Shard, Shards,
+    catch_redb_panic, open_shard, shard_entries, shard_name,
 };
-use crate::disk::{Backend, Disk};
+use crate::disk::{Disk, RedbBackend};
 use crate::locks;
 use crate::memtable::Memtable;
-use crate::wal::Space;
+use crate::wal::Namespace;
 use bytes::Bytes;
 use redb::{ReadableDatabase, ReadableTable, ReadableTableMetadata, WriteTransaction};
 use std::io;
@@ -27,41 +27,41 @@ use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-const ENDING: &str = ".new";
+const COPY_SUFFIX: &str = ".new";
 
 /// The page cache size for the new file. It can be small because the file is written in key order.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The interval between checks for remaining readers of a replaced file.
-const RETIRE_LOOK: Duration = Duration::from_millis(1);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The new file of a shard that is being compacted.
-pub struct Copy {
+pub struct ShardCopy {
     index: usize,
     database: Shard,
     /// The namespace being copied. Records and their derived tables are copied first, and hints
     /// second.
-    space: Space,
+    space: Namespace,
     /// The last key copied in the current namespace.
     through: Option<Bytes>,
     complete: bool,
 }
 
-impl Copy {
+impl ShardCopy {
     /// Creates the new file for shard `index`.
     pub fn begin(disk: &dyn Disk, index: usize) -> Result<Self, DatabaseError> {
-        let begun = guarded(|| {
+        let begun = catch_redb_panic(|| {
             let file = disk.open(&copy_name(index))?;
             file.set_len(0)?;
             // Track its errors separately, because abandoning the copy is not a database failure.
-            let backend = Backend { file, first_error: Arc::new(OnceLock::new()) };
+            let backend = RedbBackend { file, first_error: Arc::new(OnceLock::new()) };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
             let database = Shard::new(builder.create_with_backend(backend)?);
             let transaction = database.begin_write()?;
             tables::create(&transaction)?;
             transaction.commit()?;
-            Ok(Self { index, database, space: Space::Records, through: None, complete: false })
+            Ok(Self { index, database, space: Namespace::Records, through: None, complete: false })
         });
         if begun.is_err() {
             let _ = disk.remove(&copy_name(index)); // startup removes any leftover
@@ -71,7 +71,7 @@ impl Copy {
 
     /// Copies about `bytes_max` more bytes, and returns the number of bytes copied.
     pub fn step(&mut self, shards: &Shards, bytes_max: u64) -> Result<u64, DatabaseError> {
-        guarded(|| {
+        catch_redb_panic(|| {
             let from = shards.shard(self.index).begin_read()?.open_table(table(self.space))?;
             let start = self.through.as_ref().map_or(Bound::Unbounded, |k| Bound::Excluded(&k[..]));
             let (mut bytes, mut page, mut ended) = (0, Vec::new(), false);
@@ -93,8 +93,10 @@ impl Copy {
                 self.through = Some(Bytes::copy_from_slice(key.value()));
             }
             match self.space {
-                Space::Records if ended => (self.space, self.through) = (Space::Hints, None),
-                Space::Hints if ended => self.complete = true,
+                Namespace::Records if ended => {
+                    (self.space, self.through) = (Namespace::Hints, None)
+                }
+                Namespace::Hints if ended => self.complete = true,
                 _ => {}
             }
             Ok(bytes)
@@ -103,16 +105,20 @@ impl Copy {
 
     /// Applies the entries that a checkpoint has just flushed into the old file's tables, if their
     /// keys are behind the copy position. Runs are copied at the end instead.
-    pub fn take_in(&mut self, memtable: &Memtable, into: Brought) -> Result<(), DatabaseError> {
-        guarded(|| {
+    pub fn apply_flush(
+        &mut self,
+        memtable: &Memtable,
+        target: FlushTarget,
+    ) -> Result<(), DatabaseError> {
+        catch_redb_panic(|| {
             let transaction = self.database.begin_write()?;
-            for space in [Space::Records, Space::Hints] {
-                if space == Space::Hints || into == Brought::IntoTable {
-                    let records = part(memtable, space, self.index);
+            for space in [Namespace::Records, Namespace::Hints] {
+                if space == Namespace::Hints || target == FlushTarget::Table {
+                    let records = shard_entries(memtable, space, self.index);
                     write(
                         &transaction,
                         space,
-                        records.filter(|(key, _)| self.is_behind(space, key)),
+                        records.filter(|(key, _)| self.is_copied(space, key)),
                     )?;
                 }
             }
@@ -122,24 +128,28 @@ impl Copy {
 
     /// Applies the records that have just been merged into shard `index`, if their keys are behind
     /// the copy position.
-    pub fn take_in_merged(&mut self, index: usize, merged: &Merged) -> Result<(), DatabaseError> {
+    pub fn apply_merge(
+        &mut self,
+        index: usize,
+        merged: &MergedRecords,
+    ) -> Result<(), DatabaseError> {
         if index != self.index {
             return Ok(());
         }
-        guarded(|| {
+        catch_redb_panic(|| {
             let transaction = self.database.begin_write()?;
             let records = merged.iter().map(|(key, value)| (&key[..], &value[..]));
-            let behind = records.filter(|(key, _)| self.is_behind(Space::Records, key));
-            write(&transaction, Space::Records, behind)?;
+            let behind = records.filter(|(key, _)| self.is_copied(Namespace::Records, key));
+            write(&transaction, Namespace::Records, behind)?;
             Ok(transaction.commit()?)
         })
     }
 
     /// Returns whether the copy position has already passed a key.
-    fn is_behind(&self, space: Space, key: &[u8]) -> bool {
+    fn is_copied(&self, space: Namespace, key: &[u8]) -> bool {
         match (space, self.space) {
-            (Space::Records, Space::Hints) => true,
-            (Space::Hints, Space::Records) => false,
+            (Namespace::Records, Namespace::Hints) => true,
+            (Namespace::Hints, Namespace::Records) => false,
             _ => self.complete || self.through.as_ref().is_some_and(|through| *key <= through[..]),
         }
     }
@@ -156,12 +166,13 @@ impl Copy {
 
     /// Returns the fraction of the shard's token range that has been copied.
     pub fn ratio(&self) -> f64 {
-        if self.complete || self.space == Space::Hints {
+        if self.complete || self.space == Namespace::Hints {
             return 1.0;
         }
         let first = self.through.as_ref().and_then(|key| key.first_chunk::<8>());
-        let place = first.map_or(0.0, |first| u64::from_be_bytes(*first) as f64 / u64::MAX as f64);
-        (place * SHARDS as f64 - self.index as f64).clamp(0.0, 1.0)
+        let position =
+            first.map_or(0.0, |first| u64::from_be_bytes(*first) as f64 / u64::MAX as f64);
+        (position * SHARDS as f64 - self.index as f64).clamp(0.0, 1.0)
     }
 
     /// Replaces the old shard file with the new one. Every checkpoint since the last
@@ -177,16 +188,16 @@ impl Copy {
         disk.rename(&name, &shard_name(index))?;
         // The rename must be durable before a checkpoint writes to the file and recycles log
         // segments.
-        disk.sync_names()?;
+        disk.sync_directory()?;
         *locks::write(&shards.databases[index]) = Arc::new(new);
-        retire(old);
+        close_when_unused(old);
         Ok(())
     }
 
     /// Copies the old file's metadata and runs, verifies that the entry counts match, and closes
     /// the new file.
     fn seal(mut self, old: &Shard) -> Result<(), DatabaseError> {
-        guarded(|| {
+        catch_redb_panic(|| {
             let (runs, old) = (old.runs(), old.begin_read()?);
             let mut transaction = self.database.begin_write()?;
             transaction.set_quick_repair(true);
@@ -203,7 +214,7 @@ impl Copy {
                     let (at, block) = entry?;
                     to.insert(at.value(), block.value())?;
                 }
-                runs::lying_over(&runs, &blocks, &transaction)?.write(&transaction)?;
+                runs::live_bytes_delta(&runs, &blocks, &transaction)?.write(&transaction)?;
                 let expected = (old.open_table(RECORDS)?.len()?, old.open_table(HINTS)?.len()?);
                 let found = (
                     transaction.open_table(RECORDS)?.len()?,
@@ -219,7 +230,12 @@ impl Copy {
             }
             transaction.commit()?;
             // Close the database explicitly, because dropping it would hide an error.
-            Ok(self.database.database.take().expect("the database is open until it is sealed").close()?)
+            Ok(self
+                .database
+                .database
+                .take()
+                .expect("the database is open until it is sealed")
+                .close()?)
         })
     }
 
@@ -233,24 +249,24 @@ impl Copy {
 
 fn write<'a>(
     transaction: &WriteTransaction,
-    space: Space,
+    space: Namespace,
     records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> Result<(), DatabaseError> {
     match space {
-        Space::Records => {
-            tables::write_records(transaction, &records.collect::<Vec<_>>(), Method::Insert)?
+        Namespace::Records => {
+            tables::write_records(transaction, &records.collect::<Vec<_>>(), WriteMethod::Insert)?
                 .write(transaction)
         }
-        Space::Hints => tables::write_hints(transaction, records),
+        Namespace::Hints => tables::write_hints(transaction, records),
     }
 }
 
 /// Waits until a replaced file has no readers, and closes it on this thread. Closing is too slow
 /// for a thread that serves requests.
-fn retire(mut old: Arc<Shard>) {
+fn close_when_unused(mut old: Arc<Shard>) {
     while let Err(read) = Arc::try_unwrap(old) {
         old = read;
-        std::thread::sleep(RETIRE_LOOK);
+        std::thread::sleep(READER_POLL_INTERVAL);
     }
 }
 
@@ -262,5 +278,5 @@ pub(super) fn remove_leftovers(disk: &dyn Disk) -> io::Result<()> {
 }
 
 fn copy_name(index: usize) -> String {
-    shard_name(index) + ENDING
+    shard_name(index) + COPY_SUFFIX
 }

@@ -19,39 +19,39 @@ use std::sync::{Arc, Mutex};
 
 /// A key filter uses at most the cache size divided by this value. Its successor uses as much again
 /// while it is being built.
-pub(super) const CACHE_PART: usize = 16;
+pub(super) const CACHE_DIVISOR: usize = 16;
 
 /// The number of table records scanned for the filter per record flushed. A page holds about a
 /// dozen records.
-const READ_A_RECORD: usize = 4;
+const SCANNED_PER_FLUSHED_RECORD: usize = 4;
 
 /// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(super) struct KeyFilter {
     bytes_max: usize,
     /// The complete filter, which contains every key in the table. `None` until the first filter
     /// has been built.
     filter: ArcSwapOption<SharedFilter>,
-    next: Mutex<Next>,
+    next: Mutex<NextFilter>,
 }
 
 /// The construction state of the next filter.
-enum Next {
+enum NextFilter {
     /// No filter is being built. The current one was sized for `capacity` keys, and `added` keys
     /// have been added since, although others may have been removed.
-    Later { made_for: usize, added: usize },
+    Idle { capacity: usize, added: usize },
     /// A filter is being built. It contains the table's keys up to `through`, and all keys added
     /// since construction began.
-    Begun { filter: Arc<SharedFilter>, made_for: usize, through: Option<Vec<u8>> },
+    Building { filter: Arc<SharedFilter>, capacity: usize, through: Option<Vec<u8>> },
 }
 
-impl Default for Next {
+impl Default for NextFilter {
     fn default() -> Self {
-        Self::Later { made_for: 0, added: 0 }
+        Self::Idle { capacity: 0, added: 0 }
     }
 }
 
-impl Keys {
+impl KeyFilter {
     /// Creates the state for a table that has no filter yet.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, ..Self::default() }
@@ -69,36 +69,44 @@ impl Keys {
         let hash = hash(key);
         let is_new = self.filter.load().as_ref().is_some_and(|filter| filter.add(hash));
         match &mut *lock(&self.next) {
-            Next::Later { added, .. } => *added += usize::from(is_new),
-            Next::Begun { filter, .. } => _ = filter.add(hash),
+            NextFilter::Idle { added, .. } => *added += usize::from(is_new),
+            NextFilter::Building { filter, .. } => _ = filter.add(hash),
         }
     }
 
     /// Continues building the next filter, if one is needed, before `flushed_records` records are
     /// flushed. `table` must contain every key added so far.
-    pub(super) fn read_on(&self, table: &OpenTable, brought: usize) -> Result<(), DatabaseError> {
-        let (mut next, keys) = (lock(&self.next), table.len()? as usize + brought);
+    pub(super) fn continue_build(
+        &self,
+        table: &OpenTable,
+        flushed_records: usize,
+    ) -> Result<(), DatabaseError> {
+        let (mut next, keys) = (lock(&self.next), table.len()? as usize + flushed_records);
         // Check the table size too, because an overfull filter reports no key as new.
-        if matches!(*next, Next::Later { made_for, added } if added.max(keys / 2) >= made_for) {
+        if matches!(*next, NextFilter::Idle { capacity: made_for, added } if added.max(keys / 2) >= made_for)
+        {
             let filter = Arc::new(SharedFilter::new(keys, self.bytes_max));
-            *next = Next::Begun { filter, made_for: keys, through: None };
+            *next = NextFilter::Building { filter, capacity: keys, through: None };
         }
-        let Next::Begun { filter, made_for, through } = &mut *next else { return Ok(()) };
+        let NextFilter::Building { filter, capacity: made_for, through } = &mut *next else {
+            return Ok(());
+        };
         let start = through.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for (read, entry) in table.range::<&[u8]>((start, Bound::Unbounded))?.enumerate() {
             let (key, value) = entry?;
             filter.add(hash(key.value()));
             // Never resume from a corrupt key, which could skip other keys and hide them from
             // lookups.
-            let is_whole =
-                || !record::derive(key.value(), &Bytes::copy_from_slice(value.value())).is_damaged;
-            if read >= READ_A_RECORD * brought && is_whole() {
+            let is_intact = || {
+                !record::summarize(key.value(), &Bytes::copy_from_slice(value.value())).is_corrupt
+            };
+            if read >= SCANNED_PER_FLUSHED_RECORD * flushed_records && is_intact() {
                 *through = Some(key.value().to_vec());
                 return Ok(());
             }
         }
         self.filter.store(Some(Arc::clone(filter)));
-        *next = Next::Later { made_for: *made_for, added: 0 };
+        *next = NextFilter::Idle { capacity: *made_for, added: 0 };
         Ok(())
     }
 }

@@ -5,44 +5,44 @@
 //! new record. Replaying an already applied log therefore changes nothing.
 
 use super::DatabaseError;
-use super::bulk::{self, Entry, Method};
+use super::bulk::{self, Entry, WriteMethod};
 use super::runs::RUNS;
-use crate::record::{self, Derived, Place};
-use crate::scan_chunk::LOOKS_MAX;
-use crate::wal::{self, Space};
+use crate::record::{self, RecordSummary, ValuePointer};
+use crate::scan_chunk::EXAMINED_RECORDS_MAX;
+use crate::wal::{self, Namespace};
 use bytes::{Buf, Bytes};
 use kvd_core::repair::merkle::{LEAF_BITS, Leaf, Span};
 use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Bytewise = TableDefinition<'static, &'static [u8], &'static [u8]>;
+type ByteTableDefinition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
-pub(super) const RECORDS: Bytewise = TableDefinition::new("records");
-pub(super) const HINTS: Bytewise = TableDefinition::new("hints");
+pub(super) const RECORDS: ByteTableDefinition = TableDefinition::new("records");
+pub(super) const HINTS: ByteTableDefinition = TableDefinition::new("hints");
 /// The table that maps a leaf index and a keyspace ID to a Merkle leaf.
-pub(super) const TREE: Bytewise = TableDefinition::new("tree");
+pub(super) const TREE: ByteTableDefinition = TableDefinition::new("tree");
 /// The index of stored keys whose records contain only tombstones.
 pub(super) const TOMBSTONES: TableDefinition<'static, &[u8], ()> =
     TableDefinition::new("tombstones");
 /// The expiry index. Each key is the time at which a record's last value expires, in Unix
 /// milliseconds, followed by the record's stored key.
-pub(super) const ENDS: TableDefinition<'static, &[u8], ()> = TableDefinition::new("ends");
+pub(super) const EXPIRIES: TableDefinition<'static, &[u8], ()> = TableDefinition::new("ends");
 /// The table that maps a log segment number to the total size of its live record and hint entries.
 pub(super) const SEGMENTS: TableDefinition<'static, u64, u64> = TableDefinition::new("segments");
 
 /// Returns the definition of the table that stores a namespace.
-pub(super) fn table(space: Space) -> Bytewise {
+pub(super) fn table(space: Namespace) -> ByteTableDefinition {
     match space {
-        Space::Records => RECORDS,
-        Space::Hints => HINTS,
+        Namespace::Records => RECORDS,
+        Namespace::Hints => HINTS,
     }
 }
 
 /// The length of the leaf index at the start of a Merkle leaf's key. The index is aligned like the
 /// top bits of a token, so that a leaf is in the same shard as its records.
-const PLACE_BYTES: usize = 4;
-const TREE_KEY_BYTES: usize = PLACE_BYTES + 8;
-const PLACE_SHIFT: u32 = 32 - LEAF_BITS;
+const LEAF_INDEX_BYTES: usize = 4;
+const TREE_KEY_BYTES: usize = LEAF_INDEX_BYTES + 8;
+const LEAF_INDEX_SHIFT: u32 = 32 - LEAF_BITS;
 
 /// The key of a Merkle leaf in the [`TREE`] table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -52,20 +52,20 @@ impl TreeKey {
     /// Creates the key for the leaf with the given index in a keyspace.
     pub(super) fn new(place: u32, keyspace: u64) -> Self {
         let mut key = [0; TREE_KEY_BYTES];
-        key[..PLACE_BYTES].copy_from_slice(&(place << PLACE_SHIFT).to_be_bytes());
-        key[PLACE_BYTES..].copy_from_slice(&keyspace.to_be_bytes());
+        key[..LEAF_INDEX_BYTES].copy_from_slice(&(place << LEAF_INDEX_SHIFT).to_be_bytes());
+        key[LEAF_INDEX_BYTES..].copy_from_slice(&keyspace.to_be_bytes());
         Self(key)
     }
 
     /// Returns the key of the leaf that covers a record.
-    fn of(stored_key: &[u8]) -> Option<Self> {
+    fn from_stored_key(stored_key: &[u8]) -> Option<Self> {
         let (token, keyspace, _) = record::parse_key(stored_key)?;
         Some(Self::new(Span::leaf_of(token).first, keyspace.0))
     }
 
     /// Parses a stored leaf key into its leaf index and keyspace ID.
     pub(super) fn parse(mut key: &[u8]) -> Option<(u32, u64)> {
-        let place = key.try_get_u32().ok()? >> PLACE_SHIFT;
+        let place = key.try_get_u32().ok()? >> LEAF_INDEX_SHIFT;
         Some((place, key.try_get_u64().ok()?))
     }
 }
@@ -83,9 +83,9 @@ pub(super) fn next_leaf(
     span: Span,
 ) -> Result<Option<u32>, DatabaseError> {
     let (first, last) = (TreeKey::new(span.first, 0), TreeKey::new(span.end() - 1, u64::MAX));
-    for (looks, entry) in tree.range(&first.0[..]..=&last.0[..])?.enumerate() {
-        let Some((place, of)) = TreeKey::parse(entry?.0.value()) else { continue };
-        if of == keyspace || looks >= LOOKS_MAX {
+    for (examined, entry) in tree.range(&first.0[..]..=&last.0[..])?.enumerate() {
+        let Some((place, leaf_keyspace)) = TreeKey::parse(entry?.0.value()) else { continue };
+        if leaf_keyspace == keyspace || examined >= EXAMINED_RECORDS_MAX {
             return Ok(Some(place));
         }
     }
@@ -93,14 +93,14 @@ pub(super) fn next_leaf(
 }
 
 /// Builds a key for the [`EXPIRIES`] table.
-pub(super) fn end_key(ends_ms: u64, stored_key: &[u8]) -> Vec<u8> {
-    [&ends_ms.to_be_bytes()[..], stored_key].concat()
+pub(super) fn expiry_key(expiry_ms: u64, stored_key: &[u8]) -> Vec<u8> {
+    [&expiry_ms.to_be_bytes()[..], stored_key].concat()
 }
 
 /// Parses a key built by [`expiry_key`].
-pub(super) fn parse_end(mut key: &[u8]) -> Option<(u64, Bytes)> {
-    let ends_ms = key.try_get_u64().ok()?;
-    Some((ends_ms, Bytes::copy_from_slice(key)))
+pub(super) fn parse_expiry_key(mut key: &[u8]) -> Option<(u64, Bytes)> {
+    let expiry_ms = key.try_get_u64().ok()?;
+    Some((expiry_ms, Bytes::copy_from_slice(key)))
 }
 
 fn leaf_bytes(leaf: Leaf) -> [u8; 24] {
@@ -116,14 +116,14 @@ pub(super) fn create(transaction: &WriteTransaction) -> Result<(), DatabaseError
     transaction.open_table(HINTS)?;
     transaction.open_table(TREE)?;
     transaction.open_table(TOMBSTONES)?;
-    transaction.open_table(ENDS)?;
+    transaction.open_table(EXPIRIES)?;
     transaction.open_table(SEGMENTS)?;
     transaction.open_table(RUNS)?;
     Ok(())
 }
 
 /// Returns whether the file was created by an older release and lacks the derived tables.
-pub(super) fn is_old(transaction: &ReadTransaction) -> Result<bool, DatabaseError> {
+pub(super) fn needs_upgrade(transaction: &ReadTransaction) -> Result<bool, DatabaseError> {
     Ok(!transaction.list_tables()?.any(|table| table.name() == TREE.name()))
 }
 
@@ -135,8 +135,8 @@ pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseErro
     let mut leaves: BTreeMap<TreeKey, Leaf> = BTreeMap::new();
     for entry in records.iter()? {
         let (key, value) = entry?;
-        let Some(leaf) = TreeKey::of(key.value()) else { continue };
-        let derived = derive(key.value(), value.value());
+        let Some(leaf) = TreeKey::from_stored_key(key.value()) else { continue };
+        let derived = summarize(key.value(), value.value());
         leaves.entry(leaf).or_default().add(derived.digest);
         if derived.is_tombstone {
             tombstones.insert(key.value(), ())?;
@@ -148,9 +148,9 @@ pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseErro
 
 /// The pending changes to one shard's Merkle leaves.
 #[derive(Default)]
-struct Changes {
+struct LeafChanges {
     /// The amount to add to each leaf, using wrapping arithmetic.
-    grown: BTreeMap<TreeKey, Leaf>,
+    deltas: BTreeMap<TreeKey, Leaf>,
     /// The leaves that must be rebuilt, because a replaced record was corrupt and its original
     /// digest is unknown.
     unknown: BTreeSet<TreeKey>,
@@ -159,15 +159,20 @@ struct Changes {
 /// The change in live bytes for each log segment, including the keys and headers of the entries.
 #[derive(Default)]
 #[must_use = "a segment whose live bytes are not recorded will be recycled"]
-pub(super) struct Lying(BTreeMap<u64, i64>);
+pub(super) struct LiveBytesDelta(BTreeMap<u64, i64>);
 
-impl Lying {
+impl LiveBytesDelta {
     /// Records that a key's record moved from the `old` to the `new` log location. `None` means
     /// that the record is not in the log.
-    pub(super) fn change(&mut self, key: &[u8], old: Option<Place>, new: Option<Place>) {
+    pub(super) fn record_move(
+        &mut self,
+        key: &[u8],
+        old: Option<ValuePointer>,
+        new: Option<ValuePointer>,
+    ) {
         for (place, sign) in [(old, -1), (new, 1)] {
             if let Some(place) = place {
-                let bytes = wal::entry_bytes(key.len(), place.length) as i64;
+                let bytes = wal::entry_bytes(key.len(), place.full_length) as i64;
                 *self.0.entry(place.segment).or_default() += sign * bytes;
             }
         }
@@ -177,9 +182,9 @@ impl Lying {
     /// changes the records.
     pub(super) fn write(self, transaction: &WriteTransaction) -> Result<(), DatabaseError> {
         let mut segments = transaction.open_table(SEGMENTS)?;
-        for (segment, grown) in self.0.into_iter().filter(|(_, grown)| *grown != 0) {
+        for (segment, delta) in self.0.into_iter().filter(|(_, delta)| *delta != 0) {
             let before = segments.get(segment)?.map_or(0, |bytes| bytes.value());
-            match before.saturating_add_signed(grown) {
+            match before.saturating_add_signed(delta) {
                 0 => drop(segments.remove(segment)?),
                 bytes => drop(segments.insert(segment, bytes)?),
             }
@@ -188,8 +193,8 @@ impl Lying {
     }
 }
 
-fn derive(stored_key: &[u8], stored: &[u8]) -> Derived {
-    record::derive(stored_key, &Bytes::copy_from_slice(stored))
+fn summarize(stored_key: &[u8], stored: &[u8]) -> RecordSummary {
+    record::summarize(stored_key, &Bytes::copy_from_slice(stored))
 }
 
 /// Writes records to one shard and updates the derived tables. An empty record removes its key.
@@ -197,36 +202,37 @@ fn derive(stored_key: &[u8], stored: &[u8]) -> Derived {
 pub(super) fn write_records(
     transaction: &WriteTransaction,
     records: &[Entry<'_>],
-    method: Method,
-) -> Result<Lying, DatabaseError> {
-    let (mut changes, mut lying) = (Changes::default(), Lying::default());
+    method: WriteMethod,
+) -> Result<LiveBytesDelta, DatabaseError> {
+    let (mut changes, mut live_delta) = (LeafChanges::default(), LiveBytesDelta::default());
     let mut table = transaction.open_table(RECORDS)?;
     let mut tombstones = transaction.open_table(TOMBSTONES)?;
-    let mut ends = transaction.open_table(ENDS)?;
+    let mut expiries = transaction.open_table(EXPIRIES)?;
     bulk::write(&mut table, records, method, |(key, value), old| {
-        let place = old.as_ref().and_then(|old| record::place(key, old));
-        lying.change(key, place, record::place(key, value));
-        let Some(leaf) = TreeKey::of(key) else { return Ok(()) };
-        let was = old.map(|old| record::derive(key, &old));
-        let is = (!value.is_empty()).then(|| derive(key, value));
-        let grown = changes.grown.entry(leaf).or_default();
-        is.iter().for_each(|is| grown.add(is.digest));
-        match &was {
-            Some(was) if was.is_damaged => drop(changes.unknown.insert(leaf)),
-            Some(was) => grown.remove(was.digest),
+        let place = old.as_ref().and_then(|old| record::value_pointer(key, old));
+        live_delta.record_move(key, place, record::value_pointer(key, value));
+        let Some(leaf) = TreeKey::from_stored_key(key) else { return Ok(()) };
+        let old_summary = old.map(|old| record::summarize(key, &old));
+        let new_summary = (!value.is_empty()).then(|| summarize(key, value));
+        let delta = changes.deltas.entry(leaf).or_default();
+        new_summary.iter().for_each(|new_summary| delta.add(new_summary.digest));
+        match &old_summary {
+            Some(old_summary) if old_summary.is_corrupt => drop(changes.unknown.insert(leaf)),
+            Some(old_summary) => delta.remove(old_summary.digest),
             None => {}
         }
-        let end = |it: &Option<Derived>| it.as_ref().and_then(|it| it.ends_ms);
-        if end(&was) != end(&is) {
-            if let Some(ends_ms) = end(&was) {
-                ends.remove(&end_key(ends_ms, key)[..])?;
+        let end = |it: &Option<RecordSummary>| it.as_ref().and_then(|it| it.expiry_ms);
+        if end(&old_summary) != end(&new_summary) {
+            if let Some(expiry_ms) = end(&old_summary) {
+                expiries.remove(&expiry_key(expiry_ms, key)[..])?;
             }
-            if let Some(ends_ms) = end(&is) {
-                ends.insert(&end_key(ends_ms, key)[..], ())?;
+            if let Some(expiry_ms) = end(&new_summary) {
+                expiries.insert(&expiry_key(expiry_ms, key)[..], ())?;
             }
         }
-        let was_tombstone = was.is_none_or(|was| was.is_tombstone || was.is_damaged);
-        match is.is_some_and(|is| is.is_tombstone) {
+        let was_tombstone = old_summary
+            .is_none_or(|old_summary| old_summary.is_tombstone || old_summary.is_corrupt);
+        match new_summary.is_some_and(|new_summary| new_summary.is_tombstone) {
             true => drop(tombstones.insert(key, ())?),
             // Skip the lookup for the common case of a record that was not a tombstone.
             false if was_tombstone => drop(tombstones.remove(key)?),
@@ -235,29 +241,29 @@ pub(super) fn write_records(
         Ok(())
     })?;
     write_leaves(&mut transaction.open_table(TREE)?, &table, &changes, method)?;
-    Ok(lying)
+    Ok(live_delta)
 }
 
 fn write_leaves(
     tree: &mut Table<'_, &'static [u8], &'static [u8]>,
     records: &impl ReadableTable<&'static [u8], &'static [u8]>,
-    changes: &Changes,
-    method: Method,
+    changes: &LeafChanges,
+    method: WriteMethod,
 ) -> Result<(), DatabaseError> {
-    let mut leaves = Vec::with_capacity(changes.grown.len());
+    let mut leaves = Vec::with_capacity(changes.deltas.len());
     // A record that was only relocated in the log does not change its leaf.
-    let is_changed = |(key, grown): &(&TreeKey, &Leaf)| {
-        **grown != Leaf::default() || changes.unknown.contains(key)
+    let is_changed = |(key, delta): &(&TreeKey, &Leaf)| {
+        **delta != Leaf::default() || changes.unknown.contains(key)
     };
-    for (key, grown) in changes.grown.iter().filter(is_changed) {
+    for (key, delta) in changes.deltas.iter().filter(is_changed) {
         let leaf = match changes.unknown.contains(key) {
             true => build_leaf(records, *key)?,
             false => {
                 let before = tree.get(&key.0[..])?.and_then(|leaf| parse_leaf(leaf.value()));
                 let before = before.unwrap_or_default();
                 Leaf {
-                    sum: before.sum.wrapping_add(grown.sum),
-                    records: before.records.wrapping_add(grown.records),
+                    sum: before.sum.wrapping_add(delta.sum),
+                    records: before.records.wrapping_add(delta.records),
                 }
             }
         };
@@ -279,8 +285,8 @@ fn build_leaf(
         let (stored_key, value) = entry?;
         match record::parse_key(stored_key.value()) {
             Some((token, ..)) if token > last => break,
-            _ if TreeKey::of(stored_key.value()) != Some(key) => {}
-            _ => leaf.add(derive(stored_key.value(), value.value()).digest),
+            _ if TreeKey::from_stored_key(stored_key.value()) != Some(key) => {}
+            _ => leaf.add(summarize(stored_key.value(), value.value()).digest),
         }
     }
     Ok(leaf)
@@ -303,16 +309,16 @@ pub(super) fn write_hints<'a>(
     transaction: &WriteTransaction,
     hints: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> Result<(), DatabaseError> {
-    let (mut table, mut lying) = (transaction.open_table(HINTS)?, Lying::default());
+    let (mut table, mut live_delta) = (transaction.open_table(HINTS)?, LiveBytesDelta::default());
     for (key, value) in hints {
         let old = match value.is_empty() {
             true => table.remove(key)?,
             false => table.insert(key, value)?,
         };
-        let place = old.as_ref().and_then(|old| record::place(key, old.value()));
-        lying.change(key, place, record::place(key, value));
+        let place = old.as_ref().and_then(|old| record::value_pointer(key, old.value()));
+        live_delta.record_move(key, place, record::value_pointer(key, value));
     }
-    lying.write(transaction)
+    live_delta.write(transaction)
 }
 
 /// Rebuilds the given Merkle leaves from their records. Returns the number of leaves that were
@@ -349,12 +355,13 @@ mod tests {
         let database = redb::Database::builder().create_with_backend(memory).unwrap();
         let transaction = database.begin_write().unwrap();
         create(&transaction).unwrap();
-        let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
+        let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
         let key = record::stored_key(&key);
         let value = record::encode(&key, &Object::default());
-        let lying = write_records(&transaction, &[(&key, &value)], Method::Insert).unwrap();
-        lying.write(&transaction).unwrap();
-        let place = TreeKey::of(&key).unwrap();
+        let live_delta =
+            write_records(&transaction, &[(&key, &value)], WriteMethod::Insert).unwrap();
+        live_delta.write(&transaction).unwrap();
+        let place = TreeKey::from_stored_key(&key).unwrap();
         let stored = || {
             let tree = transaction.open_table(TREE).unwrap();
             let leaf = tree.get(&place.0[..]).unwrap().unwrap();

@@ -1,10 +1,10 @@
 //! Model-based tests that compare the runs and tables with a plain map.
 
-use super::{Copy, SHARDS, Shards, shard_of};
+use super::{SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::RealDisk;
 use crate::memtable::Memtable;
 use crate::scan_chunk::ScanFilter;
-use crate::wal::{Entry, Space, entry_bytes};
+use crate::wal::{Entry, Namespace, entry_bytes};
 use crate::{record, run};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
@@ -56,14 +56,15 @@ fn stored_key(number: u16) -> Bytes {
 }
 
 /// Returns the database entry for a key's write with the sequence number `version`.
-fn stored(key: &Bytes, version: u64, length: u16) -> Bytes {
+fn database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
     clock.advance(dot);
     let value = Some(Value::Plain(vec![version as u8; length.into()].into()));
-    let record = Record { value, request: RequestId(1), checksum: 0, rank: None, ends_ms: None };
+    let record =
+        Record { value, request: RequestId(1), checksum: 0, rank: None, expires_at_ms: None };
     let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
-    record::stored(key, &record.into(), (version, 4096))
+    record::to_database_entry(key, &record.into(), (version, 4096))
 }
 
 struct Model {
@@ -87,48 +88,49 @@ impl Model {
         let shards = open(&dir, true);
         let records = BTreeMap::new();
         let mut model = Self { dir, shards, records, writes: 0, memtables: 0, had_runs: 0 };
-        model.bring_in((0..KEYS).map(|key| (key, Some(9))), None);
+        model.flush((0..KEYS).map(|key| (key, Some(9))), None);
         model
     }
 
     fn counts(&self) -> [u64; SHARDS] {
         let mut counts = [0; SHARDS];
-        self.records.keys().for_each(|key| counts[shard_of(Space::Records, key)] += 1);
+        self.records.keys().for_each(|key| counts[shard_index(Namespace::Records, key)] += 1);
         counts
     }
 
-    fn bring_in(
+    fn flush(
         &mut self,
         writes: impl Iterator<Item = (u16, Option<u16>)>,
-        copy: Option<&mut Copy>,
+        copy: Option<&mut ShardCopy>,
     ) {
         let (before, mut memtable) = (self.counts(), Memtable::default());
         for (key, length) in writes {
             self.writes += 1;
             let key = stored_key(key);
-            let value = length.map_or_else(Bytes::new, |it| stored(&key, self.writes, it));
+            let value = length.map_or_else(Bytes::new, |it| database_entry(&key, self.writes, it));
             match value.is_empty() {
                 true => drop(self.records.remove(&key)),
                 false => drop(self.records.insert(key.clone(), value.clone())),
             }
-            memtable.insert(Entry::Record { space: Space::Records, key, value });
+            memtable.insert(Entry::Record { space: Namespace::Records, key, value });
         }
         self.memtables += 1;
-        let counts = self.shards.records_with(&memtable, before).unwrap();
+        let counts = self.shards.record_counts_after(&memtable, before).unwrap();
         assert_eq!(counts, self.counts());
-        let brought = self.shards.checkpoint(&memtable, self.memtables, counts).unwrap();
-        copy.into_iter().for_each(|copy| copy.take_in(&memtable, brought[copy.index()]).unwrap());
+        let targets = self.shards.checkpoint(&memtable, self.memtables, counts).unwrap();
+        copy.into_iter()
+            .for_each(|copy| copy.apply_flush(&memtable, targets[copy.index()]).unwrap());
     }
 
-    fn make(&mut self, step: Step) {
+    fn apply_step(&mut self, step: Step) {
         match step {
-            Step::Checkpoint(writes) => self.bring_in(writes.into_iter(), None),
+            Step::Checkpoint(writes) => self.flush(writes.into_iter(), None),
             Step::Compact(writes) => {
                 let disk = RealDisk::new(self.dir.path()).unwrap();
                 for index in 0..SHARDS {
-                    let mut copy = Copy::begin(&disk, index).unwrap();
+                    let mut copy = ShardCopy::begin(&disk, index).unwrap();
                     copy.step(&self.shards, 4096).unwrap();
-                    self.bring_in(writes.iter().copied(), Some(&mut copy));
+                    self.flush(writes.iter().copied(), Some(&mut copy));
                     while !copy.is_complete() {
                         copy.step(&self.shards, 1 << 20).unwrap();
                     }
@@ -136,7 +138,7 @@ impl Model {
                 }
             }
             Step::Merge { pieces } => {
-                for mut merging in self.shards.mergings() {
+                for mut merging in self.shards.pending_merges() {
                     for _ in 0..pieces {
                         self.shards.merge(&mut merging).unwrap();
                     }
@@ -148,40 +150,47 @@ impl Model {
                 self.shards = open(&self.dir, false);
             }
         }
-        self.had_runs += usize::from(!self.shards.mergings().is_empty());
+        self.had_runs += usize::from(!self.shards.pending_merges().is_empty());
     }
 
     fn check(&self) {
         for number in 0..KEYS {
             let key = stored_key(number);
-            let found = self.shards.record(Space::Records, &key).unwrap();
+            let found = self.shards.record(Namespace::Records, &key).unwrap();
             assert_eq!(found.as_ref(), self.records.get(&key));
         }
-        assert_eq!(self.shards.records().unwrap(), self.counts());
-        let mut lying: BTreeMap<u64, u64> = BTreeMap::new();
+        assert_eq!(self.shards.record_counts().unwrap(), self.counts());
+        let mut live_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for (key, stored) in &self.records {
-            if let Some(place) = record::place(key, stored) {
-                *lying.entry(place.segment).or_default() += entry_bytes(key.len(), place.length);
+            if let Some(place) = record::value_pointer(key, stored) {
+                *live_bytes.entry(place.segment).or_default() +=
+                    entry_bytes(key.len(), place.full_length);
             }
         }
-        assert_eq!(self.shards.lying().unwrap(), lying, "wrong live bytes would lose or leak a segment");
-        for wanted in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
+        assert_eq!(
+            self.shards.live_bytes_by_segment().unwrap(),
+            live_bytes,
+            "wrong live bytes would lose or leak a segment"
+        );
+        for filter in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
             let (mut from, mut found) = (Vec::new(), Vec::new());
             loop {
                 let range = (&from[..], Bound::Unbounded);
-                let page =
-                    self.shards.scan_chunk(Space::Records, range, wanted, (50, 1 << 20)).unwrap();
-                let next = page.next();
+                let page = self
+                    .shards
+                    .scan_chunk(Namespace::Records, range, filter, (50, 1 << 20))
+                    .unwrap();
+                let next = page.next_start();
                 found.extend(page.records.into_iter().filter(|(_, value)| !value.is_empty()));
                 let Some(next) = next else { break };
                 from = next;
             }
-            let expected = self.records.iter().filter(|(key, _)| wanted.takes(key));
+            let expected = self.records.iter().filter(|(key, _)| filter.matches(key));
             assert!(expected.eq(found.iter().map(|(key, value)| (key, value))));
         }
         for (start, keyspace) in self.records.keys().step_by(50).zip(KEYSPACES.iter().cycle()) {
-            let wanted = ScanFilter::Prefix(*keyspace, b"");
-            let first = self.records.range(start.clone()..).find(|(key, _)| wanted.takes(key));
+            let filter = ScanFilter::Prefix(*keyspace, b"");
+            let first = self.records.range(start.clone()..).find(|(key, _)| filter.matches(key));
             let (token, ..) = record::parse_key(start).unwrap();
             let leaf = self.shards.next_leaf(keyspace.0, Span::leaf_of(token).first).unwrap();
             let leaf = leaf.map(|first| Span { first, leaves: 1 }.token().to_bytes().to_vec());
@@ -192,7 +201,8 @@ impl Model {
             assert!(is_known, "a scan would skip this record");
         }
         let keys = (self.records.keys().next().unwrap(), self.records.keys().nth(40).unwrap());
-        let down = self.shards.walk((keys.0, keys.1), Order::Descending, (99, 1 << 20)).unwrap();
+        let down =
+            self.shards.scan_ordered((keys.0, keys.1), Order::Descending, (99, 1 << 20)).unwrap();
         let found = down.records.iter().filter(|(_, value)| !value.is_empty());
         let expected = self.records.range::<Bytes, _>(keys.0..keys.1).rev();
         assert!(expected.eq(found.map(|(key, value)| (key, value))));
@@ -207,7 +217,7 @@ impl Model {
                 let (token, of, _) = record::parse_key(key).unwrap();
                 if of == keyspace {
                     let leaf = expected.entry(Span::leaf_of(token).first).or_default();
-                    leaf.add(record::derive(key, value).digest);
+                    leaf.add(record::summarize(key, value).digest);
                 }
             }
             let leaves = self.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES }).unwrap();
@@ -222,54 +232,54 @@ fn without_runs_records_are_counted_in_the_table() {
     let mut memtable = Memtable::default();
     for (key, value) in &model.records {
         let (key, value) = (key.clone(), value.clone());
-        memtable.insert(Entry::Record { space: Space::Records, key, value });
+        memtable.insert(Entry::Record { space: Namespace::Records, key, value });
     }
     // Simulates a crash that left part of a memtable in the table without an updated record count.
     model.shards.checkpoint(&memtable, 9, [0; SHARDS]).unwrap();
-    assert_eq!(model.shards.records().unwrap(), model.counts());
+    assert_eq!(model.shards.record_counts().unwrap(), model.counts());
 }
 
 #[test]
-fn the_filter_of_a_growing_table_has_all_its_keys_and_few_others() {
+fn key_filter_stays_accurate_as_the_table_grows() {
     let mut model = Model::new();
-    model.make(Step::Reopen);
+    model.apply_step(Step::Reopen);
     // Each filter takes several checkpoints to build, and new keys arrive behind its scan position.
     for first in (KEYS..8 * KEYS).step_by(100) {
-        model.bring_in((first..first + 100).map(|key| (key, Some(9))), None);
+        model.flush((first..first + 100).map(|key| (key, Some(9))), None);
         model.shards.merge_all().unwrap();
         for key in model.records.keys() {
-            assert!(model.shards.record(Space::Records, key).unwrap().is_some());
+            assert!(model.shards.record(Namespace::Records, key).unwrap().is_some());
         }
     }
-    tells_most_new_keys(&model);
+    assert_few_false_positives(&model);
 }
 
 #[test]
-fn a_filter_that_a_flood_of_keys_has_filled_is_made_anew() {
+fn overfull_key_filter_is_rebuilt() {
     let mut model = Model::new();
-    model.make(Step::Reopen);
+    model.apply_step(Step::Reopen);
     for keys in [0..20, KEYS..20_000, 0..6000] {
-        model.bring_in(keys.map(|key| (key, Some(9))), None);
+        model.flush(keys.map(|key| (key, Some(9))), None);
     }
-    tells_most_new_keys(&model);
+    assert_few_false_positives(&model);
 }
 
-fn tells_most_new_keys(model: &Model) {
-    let seems_there = |key: &Bytes| {
-        let filter = model.shards.shard(shard_of(Space::Records, key)).keys.filter();
-        filter.unwrap().may_have(run::hash(key))
+fn assert_few_false_positives(model: &Model) {
+    let may_be_present = |key: &Bytes| {
+        let filter = model.shards.shard(shard_index(Namespace::Records, key)).key_filter.filter();
+        filter.unwrap().may_contain(run::hash(key))
     };
-    let wrongly = (50_000..51_000).map(stored_key).filter(seems_there).count();
+    let wrongly = (50_000..51_000).map(stored_key).filter(may_be_present).count();
     assert!(wrongly < 150, "{wrongly} false positives in 1,000 lookups");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
     #[test]
-    fn runs_over_a_table_are_one_map(steps in prop::collection::vec(step(), 10..20)) {
+    fn runs_and_table_behave_like_a_single_map(steps in prop::collection::vec(step(), 10..20)) {
         let mut model = Model::new();
         for step in steps {
-            model.make(step);
+            model.apply_step(step);
             model.check();
         }
         prop_assert!(model.had_runs > 0);

@@ -1,12 +1,12 @@
 //! A consistent snapshot of a shard: its record table and the runs that shadow it.
 
-use super::runs::{Blocks, RUNS, Range, Runs};
+use super::runs::{BlockTable, KeyRange, RUNS, Runs};
 use super::tables::{self, table};
-use super::{DatabaseError, OpenTable, Shard, leaf_of};
-use crate::record::{self, Place};
+use super::{DatabaseError, OpenTable, Shard, leaf_index};
+use crate::record::{self, ValuePointer};
 use crate::run::{self, SharedFilter};
-use crate::scan_chunk::{LOOKS_MAX, ScanChunk, ScanFilter};
-use crate::wal::Space;
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::{LEAVES, Span};
@@ -17,34 +17,34 @@ use std::sync::{Arc, OnceLock};
 
 /// The number of consecutive non-matching records after which a scan uses the Merkle tree to skip
 /// ahead.
-const PASSED_OVER_MAX: usize = 64;
+const SKIP_AHEAD_THRESHOLD: usize = 64;
 
 /// A snapshot of one namespace of a shard. Pages freed in the file are not reused while the
 /// snapshot exists.
-pub(super) struct View {
+pub(super) struct ShardView {
     /// The runs, captured before the transaction began. Any run merged in between is visible in the
     /// table.
     runs: Runs,
-    blocks: OnceLock<Blocks>,
+    blocks: OnceLock<BlockTable>,
     /// The Bloom filter over the table's keys.
     filter: Option<Arc<SharedFilter>>,
     table: OpenTable,
     transaction: ReadTransaction,
 }
 
-impl View {
-    pub(super) fn of(shard: &Shard, space: Space) -> Result<Self, DatabaseError> {
+impl ShardView {
+    pub(super) fn new(shard: &Shard, space: Namespace) -> Result<Self, DatabaseError> {
         let runs = match space {
-            Space::Records => shard.runs(),
-            Space::Hints => Runs::default(),
+            Namespace::Records => shard.runs(),
+            Namespace::Hints => Runs::default(),
         };
         let transaction = shard.begin_read()?;
         let table = transaction.open_table(table(space))?;
-        let filter = shard.keys.filter().filter(|_| space == Space::Records);
+        let filter = shard.key_filter.filter().filter(|_| space == Namespace::Records);
         Ok(Self { runs, blocks: OnceLock::new(), filter, table, transaction })
     }
 
-    fn blocks(&self) -> Result<&Blocks, DatabaseError> {
+    fn blocks(&self) -> Result<&BlockTable, DatabaseError> {
         if let Some(blocks) = self.blocks.get() {
             return Ok(blocks);
         }
@@ -55,43 +55,47 @@ impl View {
     /// Returns the record or pointer record stored under a key.
     pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let hash = run::hash(key);
-        for run in self.runs.iter().filter(|run| run.head.may_have(hash)) {
+        for run in self.runs.iter().filter(|run| run.header.may_contain(hash)) {
             if let Some(found) = run.get(self.blocks()?, key)? {
                 return Ok(Some(found).filter(|record| !record.is_empty())); // empty: removed
             }
         }
-        if self.filter.as_ref().is_some_and(|filter| !filter.may_have(hash)) {
+        if self.filter.as_ref().is_some_and(|filter| !filter.may_contain(hash)) {
             return Ok(None);
         }
         Ok(self.table.get(key)?.map(|found| Bytes::copy_from_slice(found.value())))
     }
 
     /// Returns the log location of a key's record, if the record is in the value log.
-    pub(super) fn place(&self, key: &[u8]) -> Result<Option<Place>, DatabaseError> {
-        Ok(self.record(key)?.and_then(|found| record::place(key, &found)))
+    pub(super) fn value_pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, DatabaseError> {
+        Ok(self.record(key)?.and_then(|found| record::value_pointer(key, &found)))
     }
 
     /// Returns the keys and locations of the records after the key `after` that are stored in the
     /// given log segments. The result may exceed `limit`. This scans every record.
-    pub(super) fn lying_in(
+    pub(super) fn records_in_segments(
         &self,
         segments: &BTreeSet<u64>,
         (after, limit): (&[u8], usize),
-    ) -> Result<Vec<(Bytes, Place)>, DatabaseError> {
-        let mut lying = Vec::new();
+    ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
+        let mut located = Vec::new();
         let mut next = Some([after, &[0]].concat());
-        while let Some(start) = next.take().filter(|_| lying.len() < limit) {
+        while let Some(start) = next.take().filter(|_| located.len() < limit) {
             let range = (&start[..], Bound::Unbounded);
-            let page =
-                self.scan_chunk(range, ScanFilter::All, (LOOKS_MAX, usize::MAX), LEAVES - 1)?;
-            next = page.next();
+            let page = self.scan_chunk(
+                range,
+                ScanFilter::All,
+                (EXAMINED_RECORDS_MAX, usize::MAX),
+                LEAVES - 1,
+            )?;
+            next = page.next_start();
             for (key, stored) in page.records {
-                let place = record::place(&key, &stored);
-                let place = place.filter(|place| segments.contains(&place.segment));
-                lying.extend(place.map(|place| (key, place)));
+                let location = record::value_pointer(&key, &stored);
+                let location = location.filter(|location| segments.contains(&location.segment));
+                located.extend(location.map(|location| (key, location)));
             }
         }
-        Ok(lying)
+        Ok(located)
     }
 
     /// Scans a range for records that match the filter, stopping at the record count or the
@@ -99,18 +103,18 @@ impl View {
     pub(super) fn scan_chunk(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         bounds: (usize, usize),
         last_leaf: u32,
     ) -> Result<ScanChunk, DatabaseError> {
-        let older = self.in_table((start, end), wanted, bounds, last_leaf)?;
+        let older = self.scan_table((start, end), filter, bounds, last_leaf)?;
         let range = (Bound::Included(start), end);
-        self.under_runs(older, range, (wanted, bounds.0), Order::Ascending)
+        self.overlay_runs(older, range, (filter, bounds.0), Order::Ascending)
     }
 
     /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
     /// records or about `bytes_max` bytes. `high` must be greater than `low`.
-    pub(super) fn walk(
+    pub(super) fn scan_ordered(
         &self,
         (low, high): (&[u8], &[u8]),
         order: Order,
@@ -124,7 +128,7 @@ impl View {
         } {
             let (key, value) = entry?;
             let (key, value) = (key.value(), value.value());
-            bytes += record::length(key, value);
+            bytes += record::full_length(key, value);
             found.records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             if found.records.len() >= limit || bytes >= bytes_max {
                 found.through = Some(Bytes::copy_from_slice(key));
@@ -132,15 +136,15 @@ impl View {
             }
         }
         let range = (Bound::Included(low), Bound::Excluded(high));
-        self.under_runs(found, range, (ScanFilter::All, limit), order)
+        self.overlay_runs(found, range, (ScanFilter::All, limit), order)
     }
 
     /// Overlays the runs' records in a range on a chunk that was scanned from the table.
-    fn under_runs(
+    fn overlay_runs(
         &self,
         older: ScanChunk,
-        (start, end): Range<'_>,
-        wanted: (ScanFilter<'_>, usize),
+        (start, end): KeyRange<'_>,
+        filter: (ScanFilter<'_>, usize),
         order: Order,
     ) -> Result<ScanChunk, DatabaseError> {
         let reached = older.through.as_deref();
@@ -151,45 +155,48 @@ impl View {
         };
         let mut newer = ScanChunk::default();
         for run in self.runs.iter() {
-            let found = run.scan_chunk(self.blocks()?, range, wanted, order)?;
+            let found = run.scan_chunk(self.blocks()?, range, filter, order)?;
             if found != ScanChunk::default() {
-                newer = newer.over(found, order);
+                newer = newer.merge_over(found, order);
             }
         }
-        Ok(if newer == ScanChunk::default() { older } else { newer.over(older, order) })
+        Ok(if newer == ScanChunk::default() { older } else { newer.merge_over(older, order) })
     }
 
-    fn in_table(
+    fn scan_table(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
-        wanted: ScanFilter<'_>,
+        filter: ScanFilter<'_>,
         (limit, bytes_max): (usize, usize),
         last_leaf: u32,
     ) -> Result<ScanChunk, DatabaseError> {
-        let (mut found, mut bytes, mut looks) = (ScanChunk::default(), 0, 0);
+        let (mut found, mut bytes, mut examined) = (ScanChunk::default(), 0, 0);
         let mut next = Some(start.to_vec());
         while let Some(from) = next.take() {
-            let mut passed_over = 0;
+            let mut skipped = 0;
             for entry in self.table.range::<&[u8]>((Bound::Included(&from[..]), end))? {
                 let (key, value) = entry?;
                 let key = key.value();
-                looks += 1;
-                if wanted.takes(key) {
-                    passed_over = 0;
-                    bytes += record::length(key, value.value());
+                examined += 1;
+                if filter.matches(key) {
+                    skipped = 0;
+                    bytes += record::full_length(key, value.value());
                     let value = Bytes::copy_from_slice(value.value());
                     found.records.push((Bytes::copy_from_slice(key), value));
                 } else {
-                    passed_over += 1;
+                    skipped += 1;
                 }
-                if found.records.len() >= limit || bytes >= bytes_max || looks >= LOOKS_MAX {
+                if found.records.len() >= limit
+                    || bytes >= bytes_max
+                    || examined >= EXAMINED_RECORDS_MAX
+                {
                     found.through = Some(Bytes::copy_from_slice(key));
                     return Ok(found);
                 }
-                if let ScanFilter::Prefix(keyspace, _) = wanted
-                    && passed_over == PASSED_OVER_MAX
+                if let ScanFilter::Prefix(keyspace, _) = filter
+                    && skipped == SKIP_AHEAD_THRESHOLD
                 {
-                    next = self.further(keyspace.0, key, last_leaf)?;
+                    next = self.skip_ahead(keyspace.0, key, last_leaf)?;
                     break;
                 }
             }
@@ -199,17 +206,17 @@ impl View {
 
     /// Uses the Merkle tree to find the next position after `key` at which the table may contain
     /// records of a keyspace, up to and including `last_leaf`.
-    fn further(
+    fn skip_ahead(
         &self,
         keyspace: u64,
         key: &[u8],
         last_leaf: u32,
     ) -> Result<Option<Vec<u8>>, DatabaseError> {
-        let here = leaf_of(key);
-        let rest = Span { first: here, leaves: last_leaf + 1 - here };
+        let current_leaf = leaf_index(key);
+        let rest = Span { first: current_leaf, leaves: last_leaf + 1 - current_leaf };
         let tree = self.transaction.open_table(tables::TREE)?;
         let leaf = tables::next_leaf(&tree, keyspace, rest)?;
-        Ok(leaf.map(|leaf| match leaf == here {
+        Ok(leaf.map(|leaf| match leaf == current_leaf {
             true => [key, &[0]].concat(),
             false => Span { first: leaf, leaves: 1 }.token().to_bytes().to_vec(),
         }))

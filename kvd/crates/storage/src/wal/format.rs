@@ -25,24 +25,24 @@ pub(super) const BLOCK: usize = 4096;
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
 const FORMAT: u8 = 1;
-const HEAD_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
+const SEGMENT_HEADER_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
 const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
 const GROUP_MAGIC: &[u8; 4] = b"GRUP";
-pub(super) const GROUP_HEAD_BYTES: usize = 4 + 8 + 4 + 4 + 4;
-const ENTRY_HEAD_BYTES: usize = 1 + 2 + 4;
+pub(super) const GROUP_HEADER_BYTES: usize = 4 + 8 + 4 + 4 + 4;
+const ENTRY_HEADER_BYTES: usize = 1 + 2 + 4;
 /// The group count stored in a segment header if the previous segment was not read, so that its
 /// count is unknown.
-pub(super) const UNKNOWN: u32 = u32::MAX;
+pub(super) const UNKNOWN_GROUP_COUNT: u32 = u32::MAX;
 /// The number of bits in a log position that hold the group count. A segment has fewer blocks than
 /// these bits can count.
 const POSITION_GROUP_BITS: u32 = 16;
-const RECORD: u8 = 1;
-const FACT: u8 = 2;
-const HINT: u8 = 3;
+const KIND_RECORD: u8 = 1;
+const KIND_NODE_METADATA: u8 = 2;
+const KIND_HINT: u8 = 3;
 
 /// The namespace of a stored record: the node's own data, or hints for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Space {
+pub enum Namespace {
     /// This node's own copies, keyed by stored key.
     Records,
     /// Hints awaiting delivery, keyed by the target node's UID and the stored key.
@@ -55,14 +55,14 @@ pub enum Entry {
     /// The complete new state of a key.
     Record {
         /// The namespace of the record.
-        space: Space,
+        space: Namespace,
         /// The record's key within its namespace.
         key: Bytes,
         /// The encoded record. An empty value marks a removed key.
         value: Bytes,
     },
     /// The new value of a node metadata entry.
-    Fact {
+    NodeMetadata {
         /// The name of the metadata entry.
         name: String,
         /// The value of the metadata entry. An empty value marks a removed entry.
@@ -73,13 +73,13 @@ pub enum Entry {
 impl Entry {
     /// Converts the entry to the form that the database stores, given the segment and offset at
     /// which its value was logged.
-    pub fn stored(self, place: (u64, u64)) -> Self {
+    pub fn into_database_entry(self, location: (u64, u64)) -> Self {
         match self {
             Self::Record { space, key, value } => {
-                let value = record::stored(&key, &value, place);
+                let value = record::to_database_entry(&key, &value, location);
                 Self::Record { space, key, value }
             }
-            fact @ Self::Fact { .. } => fact,
+            metadata @ Self::NodeMetadata { .. } => metadata,
         }
     }
 
@@ -91,43 +91,45 @@ impl Entry {
             Self::Record { space, key, value } => {
                 Self::Record { space, key: detached(key), value: detached(value) }
             }
-            Self::Fact { name, value } => Self::Fact { name, value: detached(value) },
+            Self::NodeMetadata { name, value } => {
+                Self::NodeMetadata { name, value: detached(value) }
+            }
         }
     }
 }
 
 /// The encoded bytes of a commit group under construction.
 #[derive(Debug)]
-pub struct Group {
+pub struct CommitGroup {
     bytes: Vec<u8>,
 }
 
-impl Default for Group {
+impl Default for CommitGroup {
     fn default() -> Self {
-        Self { bytes: vec![0; GROUP_HEAD_BYTES] }
+        Self { bytes: vec![0; GROUP_HEADER_BYTES] }
     }
 }
 
-impl Group {
+impl CommitGroup {
     /// Appends a record, and returns the offset of its value within the group.
-    pub fn record(&mut self, space: Space, key: &[u8], value: &[u8]) -> u64 {
+    pub fn push_record(&mut self, space: Namespace, key: &[u8], value: &[u8]) -> u64 {
         let kind = match space {
-            Space::Records => RECORD,
-            Space::Hints => HINT,
+            Namespace::Records => KIND_RECORD,
+            Namespace::Hints => KIND_HINT,
         };
-        self.entry(kind, key, value);
+        self.push_entry(kind, key, value);
         (self.bytes.len() - value.len()) as u64
     }
 
     /// Appends a node metadata entry.
-    pub fn fact(&mut self, name: &str, value: &[u8]) {
-        self.entry(FACT, name.as_bytes(), value);
+    pub fn push_node_metadata(&mut self, name: &str, value: &[u8]) {
+        self.push_entry(KIND_NODE_METADATA, name.as_bytes(), value);
     }
 
     /// Returns an empty group that reuses this group's buffer, shrinking the buffer if it is large.
     pub fn emptied(mut self) -> Self {
         const KEPT_BYTES_MAX: usize = 1024 * 1024;
-        self.bytes.truncate(GROUP_HEAD_BYTES);
+        self.bytes.truncate(GROUP_HEADER_BYTES);
         self.bytes.shrink_to(KEPT_BYTES_MAX);
         self
     }
@@ -144,12 +146,18 @@ impl Group {
 
     /// Returns whether the group has no entries.
     pub fn is_empty(&self) -> bool {
-        self.bytes.len() == GROUP_HEAD_BYTES
+        self.bytes.len() == GROUP_HEADER_BYTES
     }
 
-    fn entry(&mut self, kind: u8, key: &[u8], value: &[u8]) {
-        assert!(key.len() <= usize::from(u16::MAX), "stored key is too long for a WAL entry (keys are limited to about 4 KiB)");
-        assert!(value.len() < u32::MAX as usize, "record is too large for a WAL entry (the limit is 4 GiB)");
+    fn push_entry(&mut self, kind: u8, key: &[u8], value: &[u8]) {
+        assert!(
+            key.len() <= usize::from(u16::MAX),
+            "stored key is too long for a WAL entry (keys are limited to about 4 KiB)"
+        );
+        assert!(
+            value.len() < u32::MAX as usize,
+            "record is too large for a WAL entry (the limit is 4 GiB)"
+        );
         self.bytes.put_u8(kind);
         self.bytes.put_u16(key.len() as u16);
         self.bytes.put_u32(value.len() as u32);
@@ -159,13 +167,13 @@ impl Group {
 
     /// Writes the group's header and checksum, and returns its bytes padded to whole blocks.
     pub(super) fn seal(&mut self, salt: u64, segment: u64, index: u32) -> &[u8] {
-        let length = (self.bytes.len() - GROUP_HEAD_BYTES) as u32;
-        let (mut head, body) = self.bytes.split_at_mut(GROUP_HEAD_BYTES);
-        head.put_slice(GROUP_MAGIC);
-        head.put_u64(segment);
-        head.put_u32(index);
-        head.put_u32(length);
-        head.put_u32(group_checksum(salt, segment, index, body));
+        let length = (self.bytes.len() - GROUP_HEADER_BYTES) as u32;
+        let (mut header, body) = self.bytes.split_at_mut(GROUP_HEADER_BYTES);
+        header.put_slice(GROUP_MAGIC);
+        header.put_u64(segment);
+        header.put_u32(index);
+        header.put_u32(length);
+        header.put_u32(group_checksum(salt, segment, index, body));
         self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
         &self.bytes
     }
@@ -190,7 +198,7 @@ pub(super) fn position(number: u64, groups: u32) -> u64 {
 
 /// Returns the number of bytes that an entry occupies in a segment.
 pub fn entry_bytes(key_bytes: usize, value_bytes: u32) -> u64 {
-    (ENTRY_HEAD_BYTES + key_bytes) as u64 + u64::from(value_bytes)
+    (ENTRY_HEADER_BYTES + key_bytes) as u64 + u64::from(value_bytes)
 }
 
 /// Returns the number of the segment that contains a log position.
@@ -208,31 +216,32 @@ pub(crate) fn segment_name(number: u64) -> String {
 }
 
 /// Encodes the header block of a segment.
-pub(super) fn segment_head(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
-    let mut head = Vec::with_capacity(BLOCK);
-    head.put_slice(SEGMENT_MAGIC);
-    head.put_u8(FORMAT);
-    head.put_u64(number);
-    head.put_u32(groups_before);
-    head.put_u64(salt);
-    head.put_u32(crc32fast::hash(&head));
-    head.resize(BLOCK, 0);
-    head
+pub(super) fn segment_header(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
+    let mut header = Vec::with_capacity(BLOCK);
+    header.put_slice(SEGMENT_MAGIC);
+    header.put_u8(FORMAT);
+    header.put_u64(number);
+    header.put_u32(groups_before);
+    header.put_u64(salt);
+    header.put_u32(crc32fast::hash(&header));
+    header.resize(BLOCK, 0);
+    header
 }
 
 /// Parses the header of segment `number`. Returns the number of groups in the previous segment (0 if
 /// unknown) and the salt, or `None` if the header is corrupt or belongs to another segment.
-pub(super) fn parse_segment_head(segment: &[u8], number: u64) -> Option<(u32, u64)> {
-    let (mut head, mut checksum) = segment.get(..HEAD_BYTES)?.split_at(HEAD_BYTES - 4);
-    if crc32fast::hash(head) != checksum.get_u32() {
+pub(super) fn parse_segment_header(segment: &[u8], number: u64) -> Option<(u32, u64)> {
+    let (mut header, mut checksum) =
+        segment.get(..SEGMENT_HEADER_BYTES)?.split_at(SEGMENT_HEADER_BYTES - 4);
+    if crc32fast::hash(header) != checksum.get_u32() {
         return None;
     }
-    head = head.strip_prefix(SEGMENT_MAGIC)?;
-    if head.get_u8() != FORMAT || head.get_u64() != number {
+    header = header.strip_prefix(SEGMENT_MAGIC)?;
+    if header.get_u8() != FORMAT || header.get_u64() != number {
         return None;
     }
-    let (groups, salt) = (head.get_u32(), head.get_u64());
-    Some((if groups == UNKNOWN { 0 } else { groups }, salt))
+    let (groups, salt) = (header.get_u32(), header.get_u64());
+    Some((if groups == UNKNOWN_GROUP_COUNT { 0 } else { groups }, salt))
 }
 
 /// Returns whether a block starts like a group of segment `number`. The checksum is not verified.
@@ -246,13 +255,13 @@ type Entries = Vec<(usize, Entry)>;
 /// Parses and verifies a commit group of segment `number` at the start of `bytes`. Returns the
 /// group's index, its entries and its padded length.
 pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32, Entries, usize)> {
-    let mut head = bytes.get(..GROUP_HEAD_BYTES)?;
-    if head.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || head.get_u64() != number {
+    let mut header = bytes.get(..GROUP_HEADER_BYTES)?;
+    if header.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || header.get_u64() != number {
         return None;
     }
-    let (index, length, checksum) = (head.get_u32(), head.get_u32() as usize, head.get_u32());
-    let end = GROUP_HEAD_BYTES.checked_add(length).filter(|end| *end <= bytes.len())?;
-    let mut body = bytes.slice(GROUP_HEAD_BYTES..end);
+    let (index, length, checksum) = (header.get_u32(), header.get_u32() as usize, header.get_u32());
+    let end = GROUP_HEADER_BYTES.checked_add(length).filter(|end| *end <= bytes.len())?;
+    let mut body = bytes.slice(GROUP_HEADER_BYTES..end);
     if group_checksum(salt, number, index, &body) != checksum {
         return None;
     }
@@ -266,7 +275,7 @@ pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32,
 
 /// Parses the entry at the start of `body`. Returns the length of its value and the entry.
 fn parse_entry(body: &mut Bytes) -> Option<(usize, Entry)> {
-    if body.len() < ENTRY_HEAD_BYTES {
+    if body.len() < ENTRY_HEADER_BYTES {
         return None;
     }
     let (kind, key, value) = (body.get_u8(), body.get_u16() as usize, body.get_u32() as usize);
@@ -276,9 +285,11 @@ fn parse_entry(body: &mut Bytes) -> Option<(usize, Entry)> {
     let (key, value) = (body.split_to(key), body.split_to(value));
     let length = value.len();
     let entry = match kind {
-        RECORD => Entry::Record { space: Space::Records, key, value },
-        HINT => Entry::Record { space: Space::Hints, key, value },
-        FACT => Entry::Fact { name: String::from_utf8(key.to_vec()).ok()?, value },
+        KIND_RECORD => Entry::Record { space: Namespace::Records, key, value },
+        KIND_HINT => Entry::Record { space: Namespace::Hints, key, value },
+        KIND_NODE_METADATA => {
+            Entry::NodeMetadata { name: String::from_utf8(key.to_vec()).ok()?, value }
+        }
         _ => return None,
     };
     Some((length, entry))

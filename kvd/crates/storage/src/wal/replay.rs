@@ -5,7 +5,7 @@
 //! the next segment's header counts more groups, acknowledged data is corrupt and replay reports it.
 
 use super::format::{
-    BLOCK, Entry, GROUP_HEAD_BYTES, parse_group, parse_segment_head, segment_name,
+    BLOCK, Entry, GROUP_HEADER_BYTES, parse_group, parse_segment_header, segment_name,
     starts_like_group,
 };
 use crate::disk::{Disk, DiskFile};
@@ -15,7 +15,7 @@ use std::io;
 /// A corrupt part of the log that held acknowledged writes. The readable groups around it have been
 /// applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damage {
+pub struct Corruption {
     /// The name of the segment file.
     pub segment: String,
     /// The byte offset of the corruption, or `None` if groups are missing from the end of the
@@ -25,11 +25,11 @@ pub struct Damage {
 
 /// The result of replaying the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Replayed {
+pub struct ReplayReport {
     /// The number of commit groups applied.
     pub groups: u64,
     /// The places where acknowledged commit groups could not be read.
-    pub damage: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
 }
 
 /// Replays the segments `live`, which follow segment `applied`. Also returns the number of the last
@@ -37,44 +37,44 @@ pub struct Replayed {
 pub(super) fn replay(
     disk: &dyn Disk,
     segment_bytes: u64,
-    (applied, has_begun): (u64, bool),
+    (applied, log_exists): (u64, bool),
     live: &[u64],
     mut apply: impl FnMut((u64, u64), Entry),
-) -> io::Result<(Replayed, Option<(u64, u32)>)> {
-    let mut replayed = Replayed::default();
+) -> io::Result<(ReplayReport, Option<(u64, u32)>)> {
+    let mut replayed = ReplayReport::default();
     let mut before = None;
     let mut next = applied + 1;
-    let expected = (has_begun, segment_bytes);
+    let expected = (log_exists, segment_bytes);
     for &number in live {
-        if has_begun && number != next {
-            replayed.damage.push(Damage { segment: segment_name(next), offset: None });
+        if log_exists && number != next {
+            replayed.corruptions.push(Corruption { segment: segment_name(next), offset: None });
         }
         next = number + 1;
         let segment = Segment::read(disk, number)?;
         if let Some((previous, groups)) = before
             && previous + 1 == number
-            && segment.head().is_some_and(|(before, _)| before > groups)
+            && segment.header().is_some_and(|(before, _)| before > groups)
         {
             let segment = segment_name(previous);
-            replayed.damage.push(Damage { segment, offset: None });
+            replayed.corruptions.push(Corruption { segment, offset: None });
         }
         before = Some((number, segment.replay(expected, &mut replayed, &mut apply)));
     }
-    if has_begun && live.is_empty() {
-        replayed.damage.push(Damage { segment: segment_name(next), offset: None });
+    if log_exists && live.is_empty() {
+        replayed.corruptions.push(Corruption { segment: segment_name(next), offset: None });
     }
     Ok((replayed, before))
 }
 
 /// Passes each readable entry of a segment to `take`, with the location of its value. The entries
 /// share one buffer. Unreadable groups are skipped.
-pub fn entries(
+pub fn read_entries(
     disk: &dyn Disk,
     number: u64,
     mut take: impl FnMut((u64, u64), Entry),
 ) -> io::Result<()> {
     let segment = Segment::load(number, &*disk.open(&segment_name(number))?)?;
-    segment.replay((true, 0), &mut Replayed::default(), &mut take);
+    segment.replay((true, 0), &mut ReplayReport::default(), &mut take);
     Ok(())
 }
 
@@ -90,7 +90,7 @@ impl Segment {
         // Every replayed group must be durable. The next segment's header records this segment's
         // group count, so a group that was only in the page cache could later be reported as lost.
         file.sync()?;
-        file.forget_cached()?;
+        file.evict_cached()?;
         Self::load(number, &*file)
     }
 
@@ -100,8 +100,8 @@ impl Segment {
         Ok(Self { number, bytes: bytes.into() })
     }
 
-    fn head(&self) -> Option<(u32, u64)> {
-        parse_segment_head(&self.bytes, self.number)
+    fn header(&self) -> Option<(u32, u64)> {
+        parse_segment_header(&self.bytes, self.number)
     }
 
     fn looks_used(&self) -> bool {
@@ -116,31 +116,31 @@ impl Segment {
     /// reported as truncated.
     pub(super) fn replay(
         &self,
-        (has_begun, least): (bool, u64),
-        replayed: &mut Replayed,
+        (log_exists, min_length): (bool, u64),
+        replayed: &mut ReplayReport,
         apply: &mut impl FnMut((u64, u64), Entry),
     ) -> u32 {
-        let (mut at, mut expected, mut unread) = (BLOCK, 0, None);
-        let Some((_, salt)) = self.head() else {
+        let (mut at, mut expected, mut first_unreadable) = (BLOCK, 0, None);
+        let Some((_, salt)) = self.header() else {
             // Without the header's salt, no group can be verified.
-            if has_begun || self.looks_used() {
+            if log_exists || self.looks_used() {
                 let segment = segment_name(self.number);
-                replayed.damage.push(Damage { segment, offset: Some(0) });
+                replayed.corruptions.push(Corruption { segment, offset: Some(0) });
             }
             return 0;
         };
-        if (self.bytes.len() as u64) < least {
+        if (self.bytes.len() as u64) < min_length {
             // The segment was zero-filled to its full length before use, so it has been truncated.
             let segment = segment_name(self.number);
-            replayed.damage.push(Damage { segment, offset: None });
+            replayed.corruptions.push(Corruption { segment, offset: None });
         }
-        while at + GROUP_HEAD_BYTES <= self.bytes.len() {
+        while at + GROUP_HEADER_BYTES <= self.bytes.len() {
             match parse_group(&self.bytes.slice(at..), salt, self.number) {
                 Some((index, entries, length)) if index >= expected => {
                     // A readable group after an unreadable one means corruption, not a torn tail.
-                    if let Some(offset) = unread.take() {
+                    if let Some(offset) = first_unreadable.take() {
                         let segment = segment_name(self.number);
-                        replayed.damage.push(Damage { segment, offset: Some(offset) });
+                        replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
                     }
                     for (offset, entry) in entries {
                         apply((self.number, (at + offset) as u64), entry);
@@ -150,7 +150,7 @@ impl Segment {
                     at += length;
                 }
                 _ => {
-                    unread.get_or_insert(at as u64);
+                    first_unreadable.get_or_insert(at as u64);
                     at += BLOCK;
                 }
             }

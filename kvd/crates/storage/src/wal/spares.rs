@@ -20,7 +20,7 @@ pub(super) const READY_IF_BUSY: usize = 2;
 
 /// The pool of segment files that are ready for reuse.
 #[derive(Debug)]
-pub struct Spares {
+pub struct SparePool {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     names: Mutex<Vec<String>>,
@@ -28,7 +28,7 @@ pub struct Spares {
     ready: AtomicUsize,
 }
 
-impl Spares {
+impl SparePool {
     /// Adopts the spare files among `files`, and removes those whose creation was interrupted.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
@@ -48,11 +48,11 @@ impl Spares {
 
     /// Returns a segment without live records to the pool. If `is_low_on_space` is set, the segment
     /// is removed unless the pool is empty.
-    pub fn recycle(&self, number: u64, is_short: bool) -> io::Result<()> {
+    pub fn recycle(&self, number: u64, is_low_on_space: bool) -> io::Result<()> {
         let (name, spare) = (segment_name(number), format!("spare-{number:020}"));
         let keep = {
             let names = self.names();
-            let max = if is_short { 1 } else { SPARES_MAX };
+            let max = if is_low_on_space { 1 } else { SPARES_MAX };
             names.len() < max && self.disk.len(&name)? == self.segment_bytes
         };
         if !keep {
@@ -64,7 +64,7 @@ impl Spares {
     }
 
     /// Returns whether the pool has its minimum number of segments.
-    pub fn are_enough(&self) -> bool {
+    pub fn has_enough(&self) -> bool {
         self.names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
@@ -81,15 +81,15 @@ impl Spares {
     /// wait for one. If the disk is full, this is left to the writer, which can release the
     /// reserve.
     pub fn prepare(&self) -> io::Result<()> {
-        if self.are_enough() {
+        if self.has_enough() {
             return Ok(());
         }
-        let spare = new_spare();
-        match self.disk.open(&spare)?.fill(self.segment_bytes) {
+        let spare = new_spare_name();
+        match self.disk.open(&spare)?.zero_fill(self.segment_bytes) {
             Err(error) if is_full(&error) => return self.disk.remove(&spare),
             outcome => outcome?,
         }
-        self.disk.sync_names()?;
+        self.disk.sync_directory()?;
         self.names().push(spare);
         Ok(())
     }
@@ -98,10 +98,10 @@ impl Spares {
     pub(super) fn take(&self, length: u64) -> io::Result<(String, Box<dyn DiskFile>)> {
         let pooled = if length == self.segment_bytes { self.names().pop() } else { None };
         let is_new = pooled.is_none();
-        let name = pooled.unwrap_or_else(new_spare);
+        let name = pooled.unwrap_or_else(new_spare_name);
         let file = self.disk.open(&name)?;
         if is_new {
-            file.fill(length)?;
+            file.zero_fill(length)?;
         }
         Ok((name, file))
     }
@@ -126,6 +126,6 @@ impl Spares {
 
 /// Returns a unique name for a spare file. An earlier name cannot be reused, because another thread
 /// may be about to take and rename that file.
-fn new_spare() -> String {
+fn new_spare_name() -> String {
     format!("spare-{:016x}", clock::random_u64())
 }

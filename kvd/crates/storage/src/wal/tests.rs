@@ -1,6 +1,8 @@
 //! Tests of the write-ahead log on a real directory.
 
-use super::format::{BLOCK, GROUP_HEAD_BYTES, UNKNOWN, group_checksum, segment_head};
+use super::format::{
+    BLOCK, GROUP_HEADER_BYTES, UNKNOWN_GROUP_COUNT, group_checksum, segment_header,
+};
 use super::replay::Segment;
 use super::spares::READY_IF_BUSY;
 use super::*;
@@ -11,10 +13,10 @@ use std::sync::Arc;
 
 fn record(key: &str, value: &[u8]) -> Entry {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Entry::Record { space: Space::Records, key, value: Bytes::copy_from_slice(value) }
+    Entry::Record { space: Namespace::Records, key, value: Bytes::copy_from_slice(value) }
 }
 
-fn open(dir: &std::path::Path, applied: u64) -> (Log, Replayed, Vec<Entry>) {
+fn open(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) {
     let mut entries = Vec::new();
     let disk = Arc::new(RealDisk::new(dir).unwrap());
     let (log, replayed) =
@@ -24,14 +26,14 @@ fn open(dir: &std::path::Path, applied: u64) -> (Log, Replayed, Vec<Entry>) {
 }
 
 fn append(log: &mut Log, entries: &[(&str, &[u8])]) {
-    let mut group = Group::default();
+    let mut group = CommitGroup::default();
     for (key, value) in entries {
-        group.record(Space::Records, key.as_bytes(), value);
+        group.push_record(Namespace::Records, key.as_bytes(), value);
     }
     log.append(&mut group).unwrap();
 }
 
-fn damage(path: &std::path::Path, offset: u64) {
+fn flip_bit(path: &std::path::Path, offset: u64) {
     use std::os::unix::fs::FileExt;
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
@@ -40,30 +42,30 @@ fn damage(path: &std::path::Path, offset: u64) {
 }
 
 #[test]
-fn what_was_appended_is_replayed_in_order() {
+fn appended_entries_are_replayed_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     append(&mut log, &[("a", b"1"), ("b", b"2")]);
-    let mut facts = Group::default();
-    facts.fact("colour", b"blue");
+    let mut facts = CommitGroup::default();
+    facts.push_node_metadata("colour", b"blue");
     log.append(&mut facts).unwrap();
     append(&mut log, &[("a", &[7; 10_000])]);
     drop(log);
     let (_, replayed, entries) = open(dir.path(), 0);
-    assert_eq!(replayed, Replayed { groups: 3, damage: vec![] });
-    let colour = Entry::Fact { name: "colour".into(), value: "blue".into() };
+    assert_eq!(replayed, ReplayReport { groups: 3, corruptions: vec![] });
+    let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
     let long = record("a", &[7; 10_000]);
     assert_eq!(entries, [record("a", b"1"), record("b", b"2"), colour, long]);
 }
 
 #[test]
-fn a_value_lies_where_it_is_said_to_when_written_and_when_read_back() {
+fn append_and_replay_report_the_same_value_location() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     append(&mut log, &[("k", b"before")]);
-    let mut group = Group::default();
-    group.record(Space::Records, b"other", b"1");
-    let within = group.record(Space::Records, b"key", b"the value");
+    let mut group = CommitGroup::default();
+    group.push_record(Namespace::Records, b"other", b"1");
+    let within = group.push_record(Namespace::Records, b"key", b"the value");
     let (segment, offset) = log.append(&mut group).unwrap();
     let written = (segment, offset + within);
     drop(log);
@@ -75,18 +77,18 @@ fn a_value_lies_where_it_is_said_to_when_written_and_when_read_back() {
 }
 
 #[test]
-fn a_segment_that_is_gone_or_cut_short_is_reported() {
+fn missing_or_truncated_segment_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     for key in ["a", "b", "c"] {
-        let mut group = Group::default();
-        group.record(Space::Records, key.as_bytes(), b"value");
+        let mut group = CommitGroup::default();
+        group.push_record(Namespace::Records, key.as_bytes(), b"value");
         log.append(&mut group).unwrap();
         log.rotate().unwrap();
     }
     drop(log);
-    let damaged = |replayed: Replayed| -> Vec<String> {
-        replayed.damage.into_iter().map(|damage| damage.segment).collect()
+    let damaged = |replayed: ReplayReport| -> Vec<String> {
+        replayed.corruptions.into_iter().map(|damage| damage.segment).collect()
     };
     let replay = |files: &[u64]| {
         let copy = tempfile::tempdir().unwrap();
@@ -114,12 +116,16 @@ fn a_segment_that_is_gone_or_cut_short_is_reported() {
 #[test]
 fn a_segment_of_format_1_is_read_and_written() {
     let sample = include_bytes!("../../../../tests/formats/log-segment-v1.bin");
-    let mut group = Group::default();
-    group.record(Space::Records, b"key", b"value");
-    group.fact("colour", b"blue");
+    let mut group = CommitGroup::default();
+    group.push_record(Namespace::Records, b"key", b"value");
+    group.push_node_metadata("colour", b"blue");
     let (number, salt) = (3, 0x0123_4567_89ab_cdef);
-    let written = [&segment_head(number, UNKNOWN, salt)[..], group.seal(salt, number, 0)];
-    assert!(written.concat() == sample, "the encoding changed, which requires a new format version");
+    let written =
+        [&segment_header(number, UNKNOWN_GROUP_COUNT, salt)[..], group.seal(salt, number, 0)];
+    assert!(
+        written.concat() == sample,
+        "the encoding changed, which requires a new format version"
+    );
 
     let dir = tempfile::tempdir().unwrap();
     // On disk, a segment is zero-filled to its full length.
@@ -127,46 +133,49 @@ fn a_segment_of_format_1_is_read_and_written() {
     segment.resize(SEGMENT_BYTES as usize, 0);
     std::fs::write(dir.path().join(segment_name(number)), segment).unwrap();
     let (_, replayed, entries) = open(dir.path(), number - 1);
-    assert_eq!(replayed, Replayed { groups: 1, damage: vec![] });
-    let colour = Entry::Fact { name: "colour".into(), value: "blue".into() };
+    assert_eq!(replayed, ReplayReport { groups: 1, corruptions: vec![] });
+    let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
     assert_eq!(entries, [record("key", b"value"), colour]);
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_damage_before_it_is_reported() {
+fn torn_tail_is_ignored_and_earlier_corruption_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     for value in [b"1", b"2", b"3"] {
         append(&mut log, &[("k", value)]);
     }
-    let number = log.number();
+    let number = log.active_segment();
     drop(log);
     let path = dir.path().join(segment_name(number));
-    damage(&path, 3 * BLOCK as u64 + 30);
+    flip_bit(&path, 3 * BLOCK as u64 + 30);
     let (_, replayed, entries) = open(dir.path(), 0);
-    assert_eq!((replayed.groups, replayed.damage.len(), entries.len()), (2, 0, 2));
+    assert_eq!((replayed.groups, replayed.corruptions.len(), entries.len()), (2, 0, 2));
 
-    damage(&path, BLOCK as u64 + 30);
+    flip_bit(&path, BLOCK as u64 + 30);
     let (_, replayed, entries) = open(dir.path(), 0);
-    let at = Damage { segment: segment_name(number), offset: Some(BLOCK as u64) };
-    assert_eq!((replayed.groups, replayed.damage), (1, vec![at]));
+    let at = Corruption { segment: segment_name(number), offset: Some(BLOCK as u64) };
+    assert_eq!((replayed.groups, replayed.corruptions), (1, vec![at]));
     assert_eq!(entries, [record("k", b"2")]);
 }
 
 #[test]
-fn a_segment_whose_header_is_damaged_is_reported() {
+fn corrupt_segment_header_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     append(&mut log, &[("k", b"1")]);
-    let segment = segment_name(log.number());
+    let segment = segment_name(log.active_segment());
     drop(log);
-    damage(&dir.path().join(&segment), 9);
+    flip_bit(&dir.path().join(&segment), 9);
     let (_, replayed, entries) = open(dir.path(), 0);
-    assert_eq!((entries.len(), replayed.damage), (0, vec![Damage { segment, offset: Some(0) }]));
+    assert_eq!(
+        (entries.len(), replayed.corruptions),
+        (0, vec![Corruption { segment, offset: Some(0) }])
+    );
 }
 
 #[test]
-fn groups_missing_at_the_end_of_a_segment_that_ended_are_reported() {
+fn missing_groups_at_the_end_of_a_closed_segment_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     append(&mut log, &[("k", b"1")]);
@@ -174,13 +183,13 @@ fn groups_missing_at_the_end_of_a_segment_that_ended_are_reported() {
     let ended = log.rotate().unwrap()[0];
     append(&mut log, &[("k", b"3")]);
     drop(log);
-    damage(&dir.path().join(segment_name(ended)), 2 * BLOCK as u64 + 30);
+    flip_bit(&dir.path().join(segment_name(ended)), 2 * BLOCK as u64 + 30);
     let (_, replayed, _) = open(dir.path(), 0);
-    assert_eq!(replayed.damage, [Damage { segment: segment_name(ended), offset: None }]);
+    assert_eq!(replayed.corruptions, [Corruption { segment: segment_name(ended), offset: None }]);
 }
 
 #[test]
-fn a_segment_used_again_shows_nothing_of_its_earlier_use() {
+fn recycled_segment_does_not_replay_old_entries() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     for _ in 0..5 {
@@ -193,21 +202,21 @@ fn a_segment_used_again_shows_nothing_of_its_earlier_use() {
     drop(log);
     assert!(!dir.path().join(segment_name(ended)).exists());
     let (_, replayed, entries) = open(dir.path(), ended);
-    assert_eq!((entries, replayed.damage), (vec![record("new", b"y")], vec![]));
+    assert_eq!((entries, replayed.corruptions), (vec![record("new", b"y")], vec![]));
 }
 
 #[test]
-fn a_checkpoint_right_after_a_full_segment_finds_one_ready() {
+fn spare_segment_is_ready_for_a_checkpoint_after_a_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     let most = vec![9; SEGMENT_BYTES as usize * 2 / 3];
     for _ in 0..3 {
-        while !log.spares().are_enough() {
+        while !log.spares().has_enough() {
             log.spares().prepare().unwrap();
         }
         append(&mut log, &[("k", &most)]);
     }
-    assert_eq!(log.room_for_next(), 0, "the writer would have to zero-fill a segment");
+    assert_eq!(log.space_for_rotation(), 0, "the writer would have to zero-fill a segment");
 }
 
 #[test]
@@ -223,7 +232,7 @@ fn spare_segments_that_are_not_needed_are_removed() {
 }
 
 #[test]
-fn a_group_larger_than_a_segment_gets_one_of_its_own() {
+fn oversized_group_gets_its_own_segment() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     let large = vec![9; SEGMENT_BYTES as usize + 5];
@@ -235,7 +244,7 @@ fn a_group_larger_than_a_segment_gets_one_of_its_own() {
 }
 
 #[test]
-fn segments_that_are_applied_are_not_replayed() {
+fn applied_segments_are_not_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open(dir.path(), 0);
     append(&mut log, &[("k", b"1")]);
@@ -249,23 +258,24 @@ fn segments_that_are_applied_are_not_replayed() {
 #[test]
 fn a_mutated_group_with_a_valid_checksum_is_skipped_or_replayed() {
     let (number, salt) = (3, 0x0123_4567_89ab_cdef);
-    let mut group = Group::default();
-    group.record(Space::Records, b"key", &[7; 30]);
-    group.record(Space::Hints, b"hint", &[8; 30]);
-    group.fact("colour", b"blue");
+    let mut group = CommitGroup::default();
+    group.push_record(Namespace::Records, b"key", &[7; 30]);
+    group.push_record(Namespace::Hints, b"hint", &[8; 30]);
+    group.push_node_metadata("colour", b"blue");
     let length = group.bytes();
     fuzz(&group.seal(salt, number, 0)[..length], |mut group| {
         group.resize(BLOCK, 0);
-        let (head, rest) = group.split_at_mut(GROUP_HEAD_BYTES);
+        let (head, rest) = group.split_at_mut(GROUP_HEADER_BYTES);
         let (index, length) = ((&head[12..]).get_u32(), (&head[16..]).get_u32());
         if let Some(body) = rest.get(..length as usize) {
             head[20..].copy_from_slice(&group_checksum(salt, number, index, body).to_be_bytes());
         }
-        let bytes = Bytes::from([segment_head(number, UNKNOWN, salt), group].concat());
-        let mut replayed = Replayed::default();
+        let bytes =
+            Bytes::from([segment_header(number, UNKNOWN_GROUP_COUNT, salt), group].concat());
+        let mut replayed = ReplayReport::default();
         let segment = Segment { number, bytes: bytes.clone() };
         segment.replay((true, 0), &mut replayed, &mut |(_, offset), entry| {
-            let (Entry::Record { value, .. } | Entry::Fact { value, .. }) = entry;
+            let (Entry::Record { value, .. } | Entry::NodeMetadata { value, .. }) = entry;
             assert!(bytes[offset as usize..].starts_with(&value));
         });
         replayed.groups == 1

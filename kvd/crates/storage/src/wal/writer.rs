@@ -1,8 +1,10 @@
 //! Appends commit groups to the write-ahead log and rotates its segments.
 
-use super::format::{BLOCK, Entry, Group, UNKNOWN, position, segment_head, segment_name};
-use super::replay::{Replayed, replay};
-use super::spares::Spares;
+use super::format::{
+    BLOCK, CommitGroup, Entry, UNKNOWN_GROUP_COUNT, position, segment_header, segment_name,
+};
+use super::replay::{ReplayReport, replay};
+use super::spares::SparePool;
 use crate::disk::{Disk, DiskFile};
 use kvd_runtime::clock;
 use std::io;
@@ -13,9 +15,9 @@ use std::sync::mpsc::SyncSender;
 #[derive(Debug)]
 pub struct Log {
     disk: Arc<dyn Disk>,
-    spares: Arc<Spares>,
+    spares: Arc<SparePool>,
     /// The closed segments that have not been handed to the caller yet.
-    ended: Vec<u64>,
+    closed_segments: Vec<u64>,
     /// The segments that had already been applied when the log was opened.
     applied: Vec<u64>,
     number: u64,
@@ -26,7 +28,7 @@ pub struct Log {
     index: u32,
     appended: u64,
     recovered: u64,
-    taken: Option<SyncSender<()>>,
+    spare_taken: Option<SyncSender<()>>,
 }
 
 impl Log {
@@ -38,29 +40,30 @@ impl Log {
     pub fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
-        (applied, has_begun): (u64, bool),
+        (applied, log_exists): (u64, bool),
         apply: impl FnMut((u64, u64), Entry),
-    ) -> io::Result<(Self, Replayed)> {
+    ) -> io::Result<(Self, ReplayReport)> {
         let files = disk.list()?;
-        let spares = Arc::new(Spares::open(Arc::clone(&disk), segment_bytes, &files)?);
+        let spares = Arc::new(SparePool::open(Arc::clone(&disk), segment_bytes, &files)?);
         let mut numbers: Vec<u64> =
             files.iter().filter_map(|name| name.strip_prefix("log-")?.parse().ok()).collect();
         numbers.sort_unstable();
         let last = numbers.last().copied().unwrap_or(0).max(applied);
         let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
-        let (replayed, before) = replay(&*disk, segment_bytes, (applied, has_begun), &live, apply)?;
+        let (replayed, before) =
+            replay(&*disk, segment_bytes, (applied, log_exists), &live, apply)?;
         // Everything up to and including segment `applied` is in the database.
         let recovered = before.map_or(0, |(number, groups)| position(number, groups));
         let recovered = recovered.max(position(applied, u32::MAX));
         let number = last + 1;
         let groups_before =
-            before.filter(|(n, _)| *n == last).map_or(UNKNOWN, |(_, groups)| groups);
+            before.filter(|(n, _)| *n == last).map_or(UNKNOWN_GROUP_COUNT, |(_, groups)| groups);
         let (file, salt, length) =
             begin_segment(&*disk, &spares, number, groups_before, segment_bytes)?;
         let log = Self {
             disk,
             spares,
-            ended: live,
+            closed_segments: live,
             applied: old,
             number,
             salt,
@@ -70,32 +73,32 @@ impl Log {
             index: 0,
             appended: 0,
             recovered,
-            taken: None,
+            spare_taken: None,
         };
         Ok((log, replayed))
     }
 
     /// Appends a commit group and syncs it. Returns the group's segment number and offset. After an
     /// error, nothing more may be appended, because the group may or may not be on disk.
-    pub fn append(&mut self, group: &mut Group) -> io::Result<(u64, u64)> {
+    pub fn append(&mut self, group: &mut CommitGroup) -> io::Result<(u64, u64)> {
         let needed = group.padded_bytes();
         if self.offset + needed > self.length {
             self.spares.mark_busy();
-            self.begin_next(needed)?;
+            self.begin_next_segment(needed)?;
         }
         let bytes = group.seal(self.salt, self.number, self.index);
         self.file.write_at(self.offset, bytes)?;
         self.file.sync()?;
-        let place = (self.number, self.offset);
+        let location = (self.number, self.offset);
         self.offset += needed;
         self.index += 1;
         self.appended += needed;
-        Ok(place)
+        Ok(location)
     }
 
     /// Returns the position recovered when the log was opened. Unless data was lost, it is at least
     /// as high as any earlier result of [`Log::position`].
-    pub fn recovered(&self) -> u64 {
+    pub fn recovered_position(&self) -> u64 {
         self.recovered
     }
 
@@ -106,17 +109,17 @@ impl Log {
 
     /// Returns the additional disk space needed to append `group`, in bytes. It is nonzero only if
     /// a new segment file must be created.
-    pub fn room_for(&self, group: &Group) -> u64 {
+    pub fn space_for_append(&self, group: &CommitGroup) -> u64 {
         let needed = group.padded_bytes();
         match self.offset + needed > self.length {
             true if needed + BLOCK as u64 > self.spares.segment_bytes() => needed + BLOCK as u64,
-            true => self.room_for_next(),
+            true => self.space_for_rotation(),
             false => 0,
         }
     }
 
     /// Returns the additional disk space that [`Log::rotate`] needs, in bytes.
-    pub fn room_for_next(&self) -> u64 {
+    pub fn space_for_rotation(&self) -> u64 {
         if self.spares.is_empty() { self.spares.segment_bytes() } else { 0 }
     }
 
@@ -124,13 +127,13 @@ impl Log {
     /// The caller must pass them to [`SparePool::recycle`] once their contents are in the database
     /// or superseded.
     pub fn rotate(&mut self) -> io::Result<Vec<u64>> {
-        self.begin_next(0)?;
+        self.begin_next_segment(0)?;
         self.appended = 0;
-        Ok(std::mem::take(&mut self.ended))
+        Ok(std::mem::take(&mut self.closed_segments))
     }
 
     /// Returns the number of bytes used in the active segment.
-    pub fn written(&self) -> u64 {
+    pub fn active_bytes(&self) -> u64 {
         self.offset
     }
 
@@ -140,15 +143,15 @@ impl Log {
     }
 
     /// Returns the numbers of the closed segments that have not been taken yet.
-    pub fn ended(&self) -> &[u64] {
-        &self.ended
+    pub fn closed_segments(&self) -> &[u64] {
+        &self.closed_segments
     }
 
     /// Takes the numbers of the segments that were replayed when the log was opened. The caller
     /// must pass them to [`SparePool::recycle`] once their contents are in the database or
     /// superseded.
-    pub fn take_ended(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.ended)
+    pub fn take_closed_segments(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.closed_segments)
     }
 
     /// Takes the numbers of the segments whose entries were all in the database when the log was
@@ -158,35 +161,35 @@ impl Log {
     }
 
     /// Returns the number of the active segment.
-    pub fn number(&self) -> u64 {
+    pub fn active_segment(&self) -> u64 {
         self.number
     }
 
     /// Returns the bytes appended since the last [`Log::rotate`], which a restart would have to
     /// replay.
-    pub fn appended(&self) -> u64 {
+    pub fn appended_bytes(&self) -> u64 {
         self.appended
     }
 
     /// Registers a channel that is notified whenever the log takes a segment from the spare pool.
-    pub fn tell_when_taken(&mut self, taken: SyncSender<()>) {
-        self.taken = Some(taken);
+    pub fn notify_on_spare_taken(&mut self, taken: SyncSender<()>) {
+        self.spare_taken = Some(taken);
     }
 
     /// Returns the shared pool of spare segments.
-    pub fn spares(&self) -> Arc<Spares> {
+    pub fn spares(&self) -> Arc<SparePool> {
         Arc::clone(&self.spares)
     }
 
-    fn begin_next(&mut self, needed: u64) -> io::Result<()> {
+    fn begin_next_segment(&mut self, needed: u64) -> io::Result<()> {
         let length = self.spares.segment_bytes().max(needed + BLOCK as u64);
         let (disk, next) = (&*self.disk, self.number + 1);
         (self.file, self.salt, self.length) =
             begin_segment(disk, &self.spares, next, self.index, length)?;
-        self.ended.push(self.number);
+        self.closed_segments.push(self.number);
         self.number += 1;
         (self.offset, self.index) = (BLOCK as u64, 0);
-        if let Some(taken) = &self.taken {
+        if let Some(taken) = &self.spare_taken {
             let _ = taken.try_send(()); // fails if a notification is already pending
         }
         Ok(())
@@ -195,18 +198,18 @@ impl Log {
 
 fn begin_segment(
     disk: &dyn Disk,
-    spares: &Spares,
+    spares: &SparePool,
     number: u64,
     groups_before: u32,
     length: u64,
 ) -> io::Result<(Box<dyn DiskFile>, u64, u64)> {
     let (spare, file) = spares.take(length)?;
     let salt = clock::random_u64();
-    file.write_at(0, &segment_head(number, groups_before, salt))?;
+    file.write_at(0, &segment_header(number, groups_before, salt))?;
     file.sync()?;
     // Rename the file only now, because a segment without a header counts as corrupt.
     let name = segment_name(number);
     disk.rename(&spare, &name)?;
-    disk.sync_names()?;
+    disk.sync_directory()?;
     Ok((disk.open(&name)?, salt, length))
 }

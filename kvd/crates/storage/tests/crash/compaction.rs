@@ -1,87 +1,88 @@
 //! Tests of compaction with crashes, I/O errors and a full disk.
 
-use crate::answers::{compacted, refuses_everything, wait};
+use crate::completions::{check_rejects_all_operations, wait, wait_for_compaction};
 use crate::node::{Node, key};
 use crate::simdisk::{EDQUOT, EIO, ENOSPC, Rng, SimDisk};
 use kvd_storage::disk::Disk;
-use kvd_storage::identity::Directory;
-use kvd_storage::{Compaction, Store};
+use kvd_storage::identity::DataDirectory;
+use kvd_storage::{CompactionProgress, Store};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 /// Returns a node whose shards contain many free pages, with its directory and store.
-fn node_to_compact() -> (Node, Directory, Store) {
+fn node_to_compact() -> (Node, DataDirectory, Store) {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();
-    for fact in [vec![1; 1 << 20], Vec::new()] {
+    for entry in [vec![1; 1 << 20], Vec::new()] {
         let puts = (0..60).map(|name| node.put(&store, name, 100)).collect();
-        assert!(node.settle(puts));
+        assert!(node.wait_for_puts(puts));
         // Use a node metadata entry to grow the shard, because large records stay in the log.
-        wait(store.put_fact("large", fact)).unwrap().unwrap();
+        wait(store.put_node_metadata("large", entry)).unwrap().unwrap();
         wait(store.checkpoint()).unwrap().unwrap();
     }
     (node, directory, store)
 }
 
 #[test]
-fn a_compaction_gives_back_what_is_free_while_writes_go_on() {
+fn compaction_reclaims_free_pages_during_concurrent_writes() {
     let (mut node, mut directory, store) = node_to_compact();
     store.compact();
     for round in 0..40 {
         let puts = (0..20).map(|i| node.put(&store, round + i, 100)).collect();
-        assert!(node.settle(puts));
-        node.has_all_acked(&store);
+        assert!(node.wait_for_puts(puts));
+        node.assert_has_acked_writes(&store);
     }
-    let compaction = compacted(&store).unwrap();
-    assert_eq!((compaction.error.as_str(), compaction.files_done), ("", Compaction::FILES));
+    let compaction = wait_for_compaction(&store).unwrap();
+    assert_eq!((compaction.error.as_str(), compaction.files_done), ("", CompactionProgress::FILES));
     assert!(compaction.bytes_after < compaction.bytes_before / 2, "{compaction:?}");
-    node.has_all_acked(&store);
-    let life = directory.incarnation();
-    directory.stopped_cleanly(store.close().unwrap()).unwrap();
+    node.assert_has_acked_writes(&store);
+    let incarnation = directory.incarnation();
+    directory.record_clean_shutdown(store.close().unwrap()).unwrap();
     drop((store, directory));
     node.disk = node.disk.power_loss(&mut Rng::new(4));
     let (directory, store) = node.open().unwrap();
-    assert_eq!(directory.incarnation(), life, "each new file must receive the stop mark");
-    node.has_all_acked(&store);
+    assert_eq!(directory.incarnation(), incarnation, "each new file must receive the stop mark");
+    node.assert_has_acked_writes(&store);
 }
 
 #[test]
-fn reads_go_on_while_files_are_replaced() {
+fn reads_continue_while_shard_files_are_replaced() {
     let mut node = Node::new();
     let (_directory, store) = node.open().unwrap();
-    node.put_all_of(&store, 20);
+    node.put_keys(&store, 20);
     wait(store.checkpoint()).unwrap().unwrap();
-    let over = AtomicBool::new(false);
-    let read_on = || {
-        while !over.load(Ordering::Relaxed) {
-            node.has_all_acked(&store);
+    let is_done = AtomicBool::new(false);
+    let keep_reading = || {
+        while !is_done.load(Ordering::Relaxed) {
+            node.assert_has_acked_writes(&store);
         }
     };
     thread::scope(|scope| {
-        let readers = [scope.spawn(read_on), scope.spawn(read_on)];
+        let readers = [scope.spawn(keep_reading), scope.spawn(keep_reading)];
         for _ in 0..10 {
             store.compact();
-            assert_eq!(compacted(&store).unwrap().error, "");
+            assert_eq!(wait_for_compaction(&store).unwrap().error, "");
         }
-        over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         readers.into_iter().for_each(|reader| reader.join().unwrap());
     });
 }
 
 #[test]
-fn power_lost_at_any_moment_of_a_compaction_loses_nothing() {
+fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
     for (moment, killed) in (0..).step_by(3).zip([false, true].into_iter().cycle()) {
         let (mut node, directory, store) = node_to_compact();
         node.disk.crash_after(moment);
         store.compact();
-        let ended = compacted(&store).is_some_and(|compaction| compaction.error.is_empty());
+        let ended =
+            wait_for_compaction(&store).is_some_and(|compaction| compaction.error.is_empty());
         drop((store, directory));
         node.disk = match killed {
             true => node.disk.restart(),
             false => node.disk.power_loss(&mut Rng::new(moment)),
         };
         let (_directory, store) = node.open().unwrap();
-        node.has_all_acked(&store);
+        node.assert_has_acked_writes(&store);
         let names = node.disk.list().unwrap();
         assert!(!names.iter().any(|name| name.ends_with(".new")), "{names:?}");
         if ended {
@@ -92,67 +93,72 @@ fn power_lost_at_any_moment_of_a_compaction_loses_nothing() {
 }
 
 #[test]
-fn a_new_file_has_its_name_for_good_before_it_is_used() {
+fn rename_of_a_compacted_file_is_durable_before_the_file_is_used() {
     for seed in 0..12 {
         let (mut node, mut directory, store) = node_to_compact();
         store.compact();
-        assert_eq!(compacted(&store).unwrap().error, "");
+        assert_eq!(wait_for_compaction(&store).unwrap().error, "");
         // The only further write is the stop mark of a clean shutdown, which goes to the new files.
-        let life = directory.incarnation();
-        directory.stopped_cleanly(store.close().unwrap()).unwrap();
+        let incarnation = directory.incarnation();
+        directory.record_clean_shutdown(store.close().unwrap()).unwrap();
         drop((store, directory));
         node.disk = node.disk.power_loss(&mut Rng::new(seed));
         let (directory, store) = node.open().unwrap();
-        assert_eq!(directory.incarnation(), life);
-        node.has_all_acked(&store);
+        assert_eq!(directory.incarnation(), incarnation);
+        node.assert_has_acked_writes(&store);
     }
 }
 
 #[test]
-fn a_compaction_that_finds_no_room_is_given_up_in_words_and_the_store_goes_on() {
+fn compaction_on_a_full_disk_aborts_without_stopping_the_store() {
     let (mut node, _directory, store) = node_to_compact();
     let before = node.disk.used_bytes();
-    node.disk.capacity(before + 8192);
+    node.disk.set_capacity(before + 8192);
     store.compact();
-    let compaction = compacted(&store).unwrap();
-    assert!(compaction.error.contains("not enough disk space to copy store/shard-0"), "{compaction:?}");
+    let compaction = wait_for_compaction(&store).unwrap();
+    assert!(
+        compaction.error.contains("not enough disk space to copy store/shard-0"),
+        "{compaction:?}"
+    );
     // The disk can also fill up while the copy is in progress.
     for errno in [ENOSPC, EDQUOT] {
-        node.disk.hurt_no_more();
+        node.disk.clear_faults();
         node.disk.fail_writes(".new", 3, errno);
         store.compact();
-        let compaction = compacted(&store).unwrap();
+        let compaction = wait_for_compaction(&store).unwrap();
         assert!(compaction.error.contains("no space left"), "{compaction:?}");
     }
-    node.disk.hurt_no_more();
+    node.disk.clear_faults();
     assert_eq!(node.disk.used_bytes(), before, "the aborted copy must be removed");
-    node.put_all_of(&store, 5);
-    node.has_all_acked(&store);
+    node.put_keys(&store, 5);
+    node.assert_has_acked_writes(&store);
     store.compact();
-    assert_eq!(compacted(&store).unwrap().error, "");
-    node.has_all_acked(&store);
+    assert_eq!(wait_for_compaction(&store).unwrap().error, "");
+    node.assert_has_acked_writes(&store);
 }
 
 #[test]
-fn an_error_in_a_compaction_stops_the_store_and_loses_nothing() {
-    type Hurt = fn(&SimDisk, u64);
-    let hurts: [Hurt; 3] = [
+fn io_error_during_compaction_stops_the_store_without_data_loss() {
+    type InjectFault = fn(&SimDisk, u64);
+    let faults: [InjectFault; 3] = [
         |disk, skip| disk.fail_writes(".new", skip, EIO),
         |disk, skip| disk.fail_syncs(".new", skip, EIO),
         |disk, _| disk.fail_reads("shard-"),
     ];
-    for (hurt, skip) in hurts.into_iter().flat_map(|hurt| (0..6).map(move |skip| (hurt, skip))) {
+    for (inject, skip) in
+        faults.into_iter().flat_map(|inject| (0..6).map(move |skip| (inject, skip)))
+    {
         let (mut node, directory, store) = node_to_compact();
-        hurt(&node.disk, skip);
+        inject(&node.disk, skip);
         store.compact();
         // The store stops regardless of which thread hits the error first.
-        let ended = compacted(&store).map(|compaction| compaction.error);
+        let ended = wait_for_compaction(&store).map(|compaction| compaction.error);
         assert!(ended.is_none_or(|error| error == "the node was stopped"));
-        refuses_everything(&store, &key(0)).unwrap();
+        check_rejects_all_operations(&store, &key(0)).unwrap();
         drop((store, directory));
-        node.disk.hurt_no_more();
+        node.disk.clear_faults();
         node.disk = node.disk.power_loss(&mut Rng::new(skip));
         let (_directory, store) = node.open().unwrap();
-        node.has_all_acked(&store);
+        node.assert_has_acked_writes(&store);
     }
 }

@@ -7,9 +7,9 @@
 //! several attempts. `KVD_SEED=…` replays one seed many times.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod answers;
 mod compaction;
-mod damage;
+mod completions;
+mod corruption;
 mod faults;
 mod model;
 mod node;

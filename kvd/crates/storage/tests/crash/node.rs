@@ -1,37 +1,42 @@
 //! A test node on a simulated disk that tracks its acknowledged writes.
 
-use crate::answers::{refuses_everything, wait};
+use crate::completions::{check_rejects_all_operations, wait};
 use crate::model::check_values;
 use crate::simdisk::{Rng, SimDisk};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
 use kvd_core::value::Value;
-use kvd_core::version::object::{Intent, Record};
+use kvd_core::version::object::{Record, WriteIntent};
 use kvd_core::version::vector::Actor;
-use kvd_storage::identity::Directory;
-use kvd_storage::{Answer, OpenError, Store, StoreError, StoreOptions, record};
+use kvd_storage::identity::DataDirectory;
+use kvd_storage::{Completion, OpenError, Store, StoreError, StoreOptions, record};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 /// A node whose data is on a simulated disk, and the values it has acknowledged.
 pub(crate) struct Node {
-    pub(crate) home: tempfile::TempDir,
+    pub(crate) identity_dir: tempfile::TempDir,
     pub(crate) disk: SimDisk,
     pub(crate) acked: BTreeMap<Key, Bytes>,
     pub(crate) requests: u128,
 }
 
 /// A submitted put: its key, its value and the receiver for its result.
-type Put = (Key, Bytes, Answer<()>);
+type PendingPut = (Key, Bytes, Completion<()>);
 
 impl Node {
     pub(crate) fn new() -> Self {
-        Self { home: home(), disk: SimDisk::new(7), acked: BTreeMap::new(), requests: 0 }
+        Self {
+            identity_dir: temp_identity_dir(),
+            disk: SimDisk::new(7),
+            acked: BTreeMap::new(),
+            requests: 0,
+        }
     }
 
-    pub(crate) fn open(&self) -> Result<(Directory, Store), OpenError> {
+    pub(crate) fn open(&self) -> Result<(DataDirectory, Store), OpenError> {
         // Disable the cache so that reads reach the files.
         let options = StoreOptions {
             cache_bytes: 0,
@@ -39,14 +44,14 @@ impl Node {
             segment_bytes: 1 << 20,
             hint_bytes_max: 64 << 10,
         };
-        let mut directory = Directory::open(self.home.path())?;
+        let mut directory = DataDirectory::open(self.identity_dir.path())?;
         let store = Store::open(&mut directory, Arc::new(self.disk.clone()), &options)?;
         // Resume the incarnation as if every other member had confirmed that it saw no later start.
-        directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
+        directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
         Ok((directory, store))
     }
 
-    pub(crate) fn put(&mut self, store: &Store, name: u32, length: usize) -> Put {
+    pub(crate) fn put(&mut self, store: &Store, name: u32, length: usize) -> PendingPut {
         self.requests += 1;
         let key = key(name);
         let text = format!("<{name}:{}>", self.requests);
@@ -58,49 +63,52 @@ impl Node {
             request,
             checksum,
             rank: None,
-            ends_ms: None,
+            expires_at_ms: None,
         };
         let context = store.read(&key).ok().flatten().map(|copy| copy.clock().clone());
-        let intent = Intent::new(Some(context.unwrap_or_default()), record);
+        let intent = WriteIntent::new(Some(context.unwrap_or_default()), record);
         let actor = Actor(self.requests as u64);
         let (_prepared, synced) = store.coordinate(key.clone(), intent, None, 1_000, actor);
         (key, value, synced)
     }
 
     /// Waits for puts in submission order, and returns whether all of them succeeded.
-    pub(crate) fn settle(&mut self, puts: Vec<Put>) -> bool {
-        let mut well = true;
+    pub(crate) fn wait_for_puts(&mut self, puts: Vec<PendingPut>) -> bool {
+        let mut all_succeeded = true;
         for (key, value, synced) in puts {
             match wait(synced).unwrap() {
                 Ok(()) => {
-                    assert!(well, "a write was acknowledged after an earlier write failed");
+                    assert!(
+                        all_succeeded,
+                        "a write was acknowledged after an earlier write failed"
+                    );
                     self.acked.insert(key, value);
                 }
-                Err(StoreError::Stopped(_)) => well = false,
+                Err(StoreError::Stopped(_)) => all_succeeded = false,
                 Err(other) => panic!("unexpected write error: {other}"),
             }
         }
-        well
+        all_succeeded
     }
 
     /// Writes a few keys at a time until a put fails.
     pub(crate) fn put_until_stopped(&mut self, store: &Store, length: usize) {
         for round in 0..2_000 {
             let puts = (0..4).map(|i| self.put(store, (round * 4 + i) % 64, length)).collect();
-            if !self.settle(puts) {
+            if !self.wait_for_puts(puts) {
                 return;
             }
         }
         panic!("the injected fault never stopped the store");
     }
 
-    pub(crate) fn put_all_of(&mut self, store: &Store, keys: u32) {
+    pub(crate) fn put_keys(&mut self, store: &Store, keys: u32) {
         let puts = (0..keys).map(|name| self.put(store, name, 300)).collect();
-        assert!(self.settle(puts));
+        assert!(self.wait_for_puts(puts));
     }
 
     /// Asserts that every key has its acknowledged value, or a later value whose write is in doubt.
-    pub(crate) fn has_all_acked(&self, store: &Store) {
+    pub(crate) fn assert_has_acked_writes(&self, store: &Store) {
         for (key, value) in &self.acked {
             let object = store.read(key).unwrap().expect("an acknowledged key is missing");
             check_values(key, &object).unwrap();
@@ -119,37 +127,41 @@ impl Node {
 
     /// Injects a fault into a running store, and asserts that the store stops and loses no data
     /// after either a process restart or a power loss.
-    pub(crate) fn stops_and_loses_nothing(hurt: impl Fn(&SimDisk), length: usize, reason: &str) {
+    pub(crate) fn assert_stops_without_data_loss(
+        inject_fault: impl Fn(&SimDisk),
+        length: usize,
+        reason: &str,
+    ) {
         for power_fails in [false, true] {
             let mut node = Self::new();
             let (directory, store) = node.open().unwrap();
-            node.put_all_of(&store, 20);
-            hurt(&node.disk);
+            node.put_keys(&store, 20);
+            inject_fault(&node.disk);
             node.put_until_stopped(&store, length);
-            refuses_everything(&store, node.acked.keys().next().unwrap()).unwrap();
+            check_rejects_all_operations(&store, node.acked.keys().next().unwrap()).unwrap();
             let why = store.stopped().borrow().clone().unwrap();
             assert!(why.contains(reason), "{why:?} does not contain {reason:?}");
             drop((store, directory));
-            node.disk.hurt_no_more();
+            node.disk.clear_faults();
             node.disk = match power_fails {
                 true => node.disk.power_loss(&mut Rng::new(5)),
                 false => node.disk.restart(),
             };
             let (directory, store) = node.open().unwrap();
-            node.has_all_acked(&store);
+            node.assert_has_acked_writes(&store);
             // A value returned after a restart must be durable, because a reader may have acted on
             // it. A failed sync leaves data in the page cache that is not on the disk.
-            node.acked = node.shown_by(&store);
-            node.put_all_of(&store, 5);
+            node.acked = node.read_values(&store);
+            node.put_keys(&store, 5);
             drop((store, directory));
             node.disk = node.disk.power_loss(&mut Rng::new(6));
             let (_directory, store) = node.open().unwrap();
-            node.has_all_acked(&store);
+            node.assert_has_acked_writes(&store);
         }
     }
 
     /// Reads the newest value of each key from the store.
-    pub(crate) fn shown_by(&self, store: &Store) -> BTreeMap<Key, Bytes> {
+    pub(crate) fn read_values(&self, store: &Store) -> BTreeMap<Key, Bytes> {
         let newest = |key: &Key| {
             let object = store.read(key).unwrap()?;
             let newest = object.siblings().values().next_back()?.value.clone()?;
@@ -160,12 +172,12 @@ impl Node {
 }
 
 pub(crate) fn key(name: u32) -> Key {
-    Key::new(KeyspaceId::of("default"), format!("key-{name}").into()).unwrap()
+    Key::new(KeyspaceId::from_name("default"), format!("key-{name}").into()).unwrap()
 }
 
 /// Creates a temporary directory for the identity file. Uses memory if possible, because the
 /// behavior of a real disk is not under test.
-pub(crate) fn home() -> tempfile::TempDir {
+pub(crate) fn temp_identity_dir() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
         tempfile::tempdir_in(memory).unwrap()

@@ -2,9 +2,9 @@
 
 mod writes;
 
-use crate::answers::{FACTS, scan_all, wait};
-use crate::model::{Copies, Failure, Values, check_values, wrong};
-use crate::node::home;
+use crate::completions::{METADATA_NAMES, scan_all, wait};
+use crate::model::{Failure, KeyModel, MetadataModel, check_values, fail};
+use crate::node::temp_identity_dir;
 use crate::seed;
 use crate::simdisk::{EIO, Rng, SimDisk};
 use bytes::Bytes;
@@ -16,23 +16,23 @@ use kvd_core::version::object::Object;
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::clock;
 use kvd_storage::disk::Disk;
-use kvd_storage::identity::Directory;
+use kvd_storage::identity::DataDirectory;
 use kvd_storage::{Store, StoreError, StoreOptions, record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use writes::Sent;
+use writes::PendingWrite;
 
 /// The minimum total number of crashes that the model test simulates.
 const CRASHES: u64 = 1_000;
 
 /// The number of crashes after which a run ends.
-const CRASHES_OF_A_RUN: u64 = 6;
+const CRASHES_PER_RUN: u64 = 6;
 
 /// The number of runs within which ignored syncs must be detected as data loss.
-const RUNS_TO_CATCH_A_LIE: u64 = 30;
+const IGNORED_SYNC_RUNS: u64 = 30;
 
 /// The number of times that one seed is replayed, because thread scheduling is not deterministic.
 const REPLAYS: u64 = 50;
@@ -44,22 +44,22 @@ struct Peer {
 }
 
 /// One randomized run: a node and the model of its acknowledged writes.
-struct Run {
+struct CrashRun {
     rng: Rng,
     /// The directory that holds the node's identity file. The node's data is on `disk`.
-    home: tempfile::TempDir,
+    identity_dir: tempfile::TempDir,
     disk: SimDisk,
-    node: Option<(Directory, Store)>,
+    node: Option<(DataDirectory, Store)>,
     options: StoreOptions,
     keys: Vec<Key>,
-    copies: BTreeMap<Key, Copies>,
+    copies: BTreeMap<Key, KeyModel>,
     /// The model of the hints stored for [`HINT_TARGET`].
-    hints: BTreeMap<Key, Copies>,
-    facts: BTreeMap<&'static str, Values>,
+    hints: BTreeMap<Key, KeyModel>,
+    node_metadata: BTreeMap<&'static str, MetadataModel>,
     peer: Peer,
     /// The actors created by the current incarnation.
     actors: BTreeMap<Key, Actor>,
-    life: Option<Incarnation>,
+    incarnation: Option<Incarnation>,
     /// Whether a dot has been created since the last clean shutdown, so that a crash must end the
     /// incarnation. A crash while opening a cleanly stopped store need not end it.
     minted_since_stop: bool,
@@ -69,29 +69,30 @@ struct Run {
     requests: u128,
     crashes: u64,
     /// The highest log position that peers could have been sent.
-    told: u64,
+    announced_position: u64,
     /// The sequence of node events, included in failure messages.
-    story: Vec<&'static str>,
+    events: Vec<&'static str>,
 }
 
 /// The UID of an unavailable node for which hints are stored.
-const ABSENT: Uid = Uid(77);
+const HINT_TARGET: Uid = Uid(77);
 
-impl Run {
+impl CrashRun {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let disk = SimDisk::new(rng.bits());
         let key = |i: u64| {
             // Some keys exist in both keyspaces, with the same token.
             let keyspace = if i < 16 { "default" } else { "other" };
-            Key::new(KeyspaceId::of(keyspace), Bytes::from(format!("key-{}", i % 16))).unwrap()
+            Key::new(KeyspaceId::from_name(keyspace), Bytes::from(format!("key-{}", i % 16)))
+                .unwrap()
         };
         let write_buffer_bytes = *rng.pick(&[8, 16, 32, 64]) * 1024;
         // Small segments accumulate dead bytes quickly, which exercises garbage collection.
         let segment_bytes = *rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
         Self {
             disk,
-            home: home(),
+            identity_dir: temp_identity_dir(),
             node: None,
             options: StoreOptions {
                 cache_bytes: 1 << 20,
@@ -102,30 +103,30 @@ impl Run {
             keys: (0..20).map(key).collect(),
             copies: BTreeMap::new(),
             hints: BTreeMap::new(),
-            facts: BTreeMap::new(),
+            node_metadata: BTreeMap::new(),
             peer: Peer { copies: BTreeMap::new(), clock: HybridClock::resume(Counter(0)) },
             actors: BTreeMap::new(),
-            life: None,
+            incarnation: None,
             minted_since_stop: false,
             dots: BTreeSet::new(),
             counter_acked: Counter::default(),
             now_ms: 1_000_000,
             requests: 0,
             crashes: 0,
-            told: 0,
-            story: Vec::new(),
+            announced_position: 0,
+            events: Vec::new(),
             rng,
         }
     }
 
     /// Runs the workload through several crashes and restarts.
-    fn go(&mut self, lies: bool) -> Result<(), Failure> {
+    fn execute(&mut self, ignore_syncs: bool) -> Result<(), Failure> {
         self.open(false)?;
-        self.disk.lie_about_syncs(lies); // only now, because the store needs durable files to open
-        while self.crashes < CRASHES_OF_A_RUN {
-            self.arm();
+        self.disk.set_ignore_syncs(ignore_syncs); // only now, because the store needs durable files to open
+        while self.crashes < CRASHES_PER_RUN {
+            self.schedule_fault();
             for _ in 0..self.rng.below(25) + 1 {
-                if !self.act()? {
+                if !self.random_step()? {
                     break;
                 }
             }
@@ -137,7 +138,7 @@ impl Run {
     }
 
     /// Schedules a disk failure after a random number of operations.
-    fn arm(&mut self) {
+    fn schedule_fault(&mut self) {
         // Choose the magnitude first, so that small counts are as likely as large ones.
         let magnitude = self.rng.below(9) + 1;
         let operations = self.rng.below(1 << magnitude);
@@ -160,9 +161,9 @@ impl Run {
             false => self.disk.power_loss(&mut self.rng),
         };
         if let Some((_, store)) = &self.node {
-            self.told = self.told.max(store.log_position());
+            self.announced_position = self.announced_position.max(store.log_position());
         }
-        self.story.push(if killed { "killed" } else { "lost power" });
+        self.events.push(if killed { "killed" } else { "lost power" });
         self.node = None;
         self.crashes += 1;
     }
@@ -172,24 +173,24 @@ impl Run {
         let mut stopped_cleanly = stopped_cleanly;
         loop {
             // Inject faults more often into the first start, because each run has only one.
-            if self.rng.one_in(if self.life.is_none() { 2 } else { 6 }) {
-                self.arm();
+            if self.rng.one_in(if self.incarnation.is_none() { 2 } else { 6 }) {
+                self.schedule_fault();
             }
-            let mut directory = match Directory::open(self.home.path()) {
+            let mut directory = match DataDirectory::open(self.identity_dir.path()) {
                 Ok(directory) => directory,
-                Err(error) => return wrong(format!("failed to open the data directory: {error}")),
+                Err(error) => return fail(format!("failed to open the data directory: {error}")),
             };
             let opened = Store::open(&mut directory, Arc::new(self.disk.clone()), &self.options);
-            self.disk.hurt_no_more();
+            self.disk.clear_faults();
             match opened {
-                Ok(store) if !self.disk.is_hurt() => {
-                    self.story.push("opened");
-                    self.begin_life(&mut directory, &store, stopped_cleanly)?;
+                Ok(store) if !self.disk.has_failed() => {
+                    self.events.push("opened");
+                    self.check_incarnation(&mut directory, &store, stopped_cleanly)?;
                     self.node = Some((directory, store));
-                    return self.compare();
+                    return self.compare_with_model();
                 }
-                Err(error) if !self.disk.is_hurt() => {
-                    return wrong(format!("failed to open the store: {error}"));
+                Err(error) if !self.disk.has_failed() => {
+                    return fail(format!("failed to open the store: {error}"));
                 }
                 _ => {
                     drop((opened, directory));
@@ -200,9 +201,9 @@ impl Run {
         }
     }
 
-    fn begin_life(
+    fn check_incarnation(
         &mut self,
-        directory: &mut Directory,
+        directory: &mut DataDirectory,
         store: &Store,
         clean: bool,
     ) -> Result<(), Failure> {
@@ -210,34 +211,37 @@ impl Run {
             return Err(Failure::Lost("a crash was misreported as data loss".into()));
         }
         // Resume the incarnation as if every other member had confirmed that it saw no later start.
-        directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
+        directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
         let life = Some(directory.incarnation());
         let recovered = directory.start().recovered;
-        if recovered < self.told {
-            return wrong(format!("recovered log position {recovered} is below the announced position {}", self.told));
+        if recovered < self.announced_position {
+            return fail(format!(
+                "recovered log position {recovered} is below the announced position {}",
+                self.announced_position
+            ));
         }
-        if clean && life != self.life {
-            return wrong("the incarnation changed after a clean shutdown");
+        if clean && life != self.incarnation {
+            return fail("the incarnation changed after a clean shutdown");
         }
-        if !clean && self.minted_since_stop && life == self.life {
-            return wrong("the incarnation was resumed after a crash");
+        if !clean && self.minted_since_stop && life == self.incarnation {
+            return fail("the incarnation was resumed after a crash");
         }
-        if life != self.life {
+        if life != self.incarnation {
             self.actors.clear();
             self.minted_since_stop = false;
         }
-        self.life = life;
+        self.incarnation = life;
         Ok(())
     }
 
     /// Compares all records, hints and node metadata entries with the model.
-    fn compare(&mut self) -> Result<(), Failure> {
+    fn compare_with_model(&mut self) -> Result<(), Failure> {
         let (_, store) = self.node.as_ref().unwrap();
         let mut present: BTreeMap<Key, Object> = BTreeMap::new();
         for key in &self.keys {
             let found = match store.read(key) {
                 Ok(found) => found,
-                Err(error) => return wrong(format!("failed to read {key:?}: {error}")),
+                Err(error) => return fail(format!("failed to read {key:?}: {error}")),
             };
             if let Some(object) = &found {
                 check_values(key, object)?;
@@ -246,113 +250,120 @@ impl Run {
             let copies = self.copies.entry(key.clone()).or_default();
             copies.resolve(found).map_err(|failure| match failure {
                 Failure::Lost(what) => Failure::Lost(format!("{key:?}: {what}")),
-                Failure::Wrong(what) => Failure::Wrong(format!("{key:?}: {what}")),
+                Failure::Incorrect(what) => Failure::Incorrect(format!("{key:?}: {what}")),
             })?;
         }
         let mut kept = 0;
         for (key, hints) in &mut self.hints {
-            let found = store.hint(ABSENT, key).map_err(|e| Failure::Wrong(e.to_string()))?;
+            let found =
+                store.hint(HINT_TARGET, key).map_err(|e| Failure::Incorrect(e.to_string()))?;
             kept += u64::from(found.is_some());
             hints.resolve(found).map_err(|failure| match failure {
                 Failure::Lost(what) => Failure::Lost(format!("hint for {key:?}: {what}")),
-                Failure::Wrong(what) => Failure::Wrong(format!("hint for {key:?}: {what}")),
+                Failure::Incorrect(what) => Failure::Incorrect(format!("hint for {key:?}: {what}")),
             })?;
         }
-        let counted = store.hint_totals().get(&ABSENT).map_or(0, |totals| totals.keys);
+        let counted = store.hint_totals().get(&HINT_TARGET).map_or(0, |totals| totals.keys);
         if counted != kept {
-            return wrong(format!("{kept} hints are stored, but the totals report {counted}"));
+            return fail(format!("{kept} hints are stored, but the totals report {counted}"));
         }
-        for name in FACTS {
-            let found = store.fact(name).map_err(|error| Failure::Wrong(error.to_string()))?;
-            self.facts.entry(name).or_default().resolve(found)?;
+        for name in METADATA_NAMES {
+            let found =
+                store.node_metadata(name).map_err(|error| Failure::Incorrect(error.to_string()))?;
+            self.node_metadata.entry(name).or_default().resolve(found)?;
         }
         if let Some(left) = self.disk.list().unwrap().iter().find(|name| name.ends_with(".new")) {
-            return wrong(format!("a compaction left the file {left} behind"));
+            return fail(format!("a compaction left the file {left} behind"));
         }
         let limit = self.rng.below(9) as usize + 1;
         let scanned = scan_all(store, limit)?;
         if scanned != present {
             let names = |copies: &BTreeMap<Key, Object>| format!("{:?}", copies.keys());
             let (scanned, present) = (names(&scanned), names(&present));
-            return wrong(format!("a scan returned {scanned}, but reads returned {present}"));
+            return fail(format!("a scan returned {scanned}, but reads returned {present}"));
         }
         if self.rng.one_in(2) {
             return Ok(()); // leave the replayed memtable unflushed for the next crash
         }
-        wait(store.checkpoint())?.map_err(|error| Failure::Wrong(error.to_string()))?;
+        wait(store.checkpoint())?.map_err(|error| Failure::Incorrect(error.to_string()))?;
         check_derived(store, &present)?;
-        match store.facts().keys {
+        match store.stats().keys {
             keys if keys == present.len() as u64 => Ok(()),
-            keys => wrong(format!("the key count is {keys}, but {} keys are stored", present.len())),
+            keys => fail(format!("the key count is {keys}, but {} keys are stored", present.len())),
         }
     }
 
     /// Performs one random action. Returns false once the store has stopped.
-    fn act(&mut self) -> Result<bool, Failure> {
+    fn random_step(&mut self) -> Result<bool, Failure> {
         match self.rng.below(24) {
             0 => return self.close_and_open(),
             3 | 4 => {
                 // The compaction runs concurrently with the following writes and checkpoints.
                 self.store().compact();
                 for _ in 0..self.rng.below(12) {
-                    let mut sent: Vec<Sent> = (0..4).map(|_| self.send()).collect();
-                    sent.push(Sent::Checkpoint(self.store().checkpoint()));
-                    if !self.settle(sent)? {
+                    let mut sent: Vec<PendingWrite> =
+                        (0..4).map(|_| self.submit_random_write()).collect();
+                    sent.push(PendingWrite::Checkpoint(self.store().checkpoint()));
+                    if !self.wait_for_writes(sent)? {
                         return Ok(false);
                     }
                 }
             }
-            1 => self.hear_peer(),
+            1 => self.sync_to_peer(),
             2 => {
                 let checkpoint = self.store().checkpoint();
-                return self.settle(vec![Sent::Checkpoint(checkpoint)]);
+                return self.wait_for_writes(vec![PendingWrite::Checkpoint(checkpoint)]);
             }
             // Do not wait for this checkpoint, so that its records may stay in a sorted run.
             5..=8 => drop(self.store().checkpoint()),
             _ => {}
         }
         let together = if self.rng.one_in(2) { 1 } else { self.rng.below(12) + 2 };
-        let sent = (0..together).map(|_| self.send()).collect();
-        self.settle(sent)
+        let sent = (0..together).map(|_| self.submit_random_write()).collect();
+        self.wait_for_writes(sent)
     }
 
     fn close_and_open(&mut self) -> Result<bool, Failure> {
         let (mut directory, store) = self.node.take().unwrap();
         let Some(mark) = store.close() else {
-            return match self.disk.is_hurt() {
+            return match self.disk.has_failed() {
                 true => Ok(false),
-                false => wrong(format!("the clean shutdown failed: {:?}", *store.stopped().borrow())),
+                false => {
+                    fail(format!("the clean shutdown failed: {:?}", *store.stopped().borrow()))
+                }
             };
         };
-        directory.stopped_cleanly(mark).unwrap();
+        directory.record_clean_shutdown(mark).unwrap();
         drop((store, directory));
         self.minted_since_stop = false;
-        self.story.push("stopped cleanly");
-        self.disk.hurt_no_more();
+        self.events.push("stopped cleanly");
+        self.disk.clear_faults();
         // After a clean shutdown, a power loss must not lose anything.
         if self.rng.one_in(2) {
             self.disk = self.disk.power_loss(&mut self.rng);
-            self.story.push("lost power");
+            self.events.push("lost power");
         }
         self.open(true)?;
-        self.arm();
+        self.schedule_fault();
         Ok(true)
     }
 }
 
 /// Checks that the Merkle tree and the tombstone index match the records.
 fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), Failure> {
-    let failed = |error: StoreError| Failure::Wrong(error.to_string());
+    let failed = |error: StoreError| Failure::Incorrect(error.to_string());
     let whole = [Span { first: 0, leaves: LEAVES }];
     let mut trees: BTreeMap<KeyspaceId, BTreeMap<u32, Leaf>> = BTreeMap::new();
     for (key, object) in present {
         let leaves = trees.entry(key.keyspace()).or_default();
         let leaf = leaves.entry(Span::leaf_of(key.token()).first).or_default();
-        leaf.add(Digest::of(&record::stored_key(key), object));
+        leaf.add(Digest::from_object(&record::stored_key(key), object));
     }
     for (keyspace, leaves) in trees {
-        if store.sums(keyspace, &whole).map_err(failed)? != merkle::sums(&whole, leaves) {
-            return wrong("the Merkle tree does not match the records");
+        if store.merkle_hashes(keyspace, &whole).map_err(failed)?
+            != merkle::span_hashes(&whole, leaves)
+        {
+            return fail("the Merkle tree does not match the records");
         }
     }
     let listed: BTreeSet<Key> = store.tombstones(None, 1000).map_err(failed)?.into_iter().collect();
@@ -360,33 +371,33 @@ fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), F
     let deleted: BTreeSet<Key> =
         present.iter().filter(|(_, object)| deleted(object)).map(|(key, _)| key.clone()).collect();
     if listed != deleted {
-        return wrong(format!("the tombstone index lists {listed:?}, expected {deleted:?}"));
+        return fail(format!("the tombstone index lists {listed:?}, expected {deleted:?}"));
     }
     Ok(())
 }
 
 /// Executes one run and returns its number of crashes. A panic is reported as a failure.
-fn run(seed: u64, lies: bool) -> Result<u64, Failure> {
+fn run(seed: u64, ignore_syncs: bool) -> Result<u64, Failure> {
     let run = || {
-        let mut run = Run::new(seed);
-        let story = |failure, run: &Run| match failure {
+        let mut run = CrashRun::new(seed);
+        let with_events = |failure, run: &CrashRun| match failure {
             Failure::Lost(what) => {
-                Failure::Lost(format!("{what}\nafter: {}", run.story.join(", ")))
+                Failure::Lost(format!("{what}\nafter: {}", run.events.join(", ")))
             }
-            Failure::Wrong(what) => {
-                Failure::Wrong(format!("{what}\nafter: {}", run.story.join(", ")))
+            Failure::Incorrect(what) => {
+                Failure::Incorrect(format!("{what}\nafter: {}", run.events.join(", ")))
             }
         };
-        match run.go(lies) {
+        match run.execute(ignore_syncs) {
             Ok(()) => Ok(run.crashes),
-            Err(failure) => Err(story(failure, &run)),
+            Err(failure) => Err(with_events(failure, &run)),
         }
     };
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| wrong("the run panicked"))
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| fail("the run panicked"))
 }
 
 #[test]
-fn whatever_was_acknowledged_survives_every_crash() {
+fn acknowledged_writes_survive_every_crash() {
     let first = seed().unwrap_or_else(clock::random_u64);
     let (next, crashes) = (AtomicU64::new(0), AtomicU64::new(0));
     let work = || {
@@ -422,16 +433,18 @@ fn whatever_was_acknowledged_survives_every_crash() {
 }
 
 #[test]
-fn a_disk_that_lies_about_syncs_is_found_out() {
+fn model_detects_a_disk_that_ignores_syncs() {
     let first = seed().unwrap_or_else(clock::random_u64);
     let mut outcomes = Vec::new();
-    for seed in (0..RUNS_TO_CATCH_A_LIE).map(|index| first.wrapping_add(index)) {
+    for seed in (0..IGNORED_SYNC_RUNS).map(|index| first.wrapping_add(index)) {
         match run(seed, true) {
             Err(Failure::Lost(_)) => return,
             Err(other) => outcomes.push(other.to_string()),
             Ok(_) => outcomes.push("no failure detected".to_owned()),
         }
     }
-    panic!("no data loss detected in {RUNS_TO_CATCH_A_LIE} runs starting from seed {first}: \
-         {outcomes:#?}");
+    panic!(
+        "no data loss detected in {IGNORED_SYNC_RUNS} runs starting from seed {first}: \
+         {outcomes:#?}"
+    );
 }

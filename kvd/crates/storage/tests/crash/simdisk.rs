@@ -9,7 +9,7 @@
 
 mod tests;
 
-use kvd_storage::disk::{Disk, DiskFile, Room, fill_by_pages, write_zeros};
+use kvd_storage::disk::{Disk, DiskFile, DiskSpace, fill_by_pages, write_zeros};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
@@ -24,13 +24,13 @@ const SECTOR: usize = 512;
 /// The unit of copy-on-write sharing between the two images of a file, in bytes.
 const PAGE: usize = 4096;
 
-const SECTORS_OF_PAGE: usize = PAGE / SECTOR;
+const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 
 /// On average, one in this many writes triggers a spontaneous cache write-back.
 const WRITE_BACK_ONE_IN: u64 = 16;
 
 /// The time within which a thread must reach its breakpoint before the test is considered stuck.
-const PATIENCE: Duration = Duration::from_secs(30);
+const BREAKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error number for an I/O error.
 pub(crate) const EIO: i32 = 5;
@@ -83,28 +83,28 @@ pub(crate) struct SimDisk(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     files: BTreeMap<usize, File>,
-    files_made: usize,
+    files_created: usize,
     names: BTreeMap<String, usize>,
     names_durable: BTreeMap<String, usize>,
     /// The directory changes since the last directory sync, in order.
     names_changed: Vec<NameChange>,
     rng: Option<Rng>,
     dead: bool,
-    lies: bool,
+    ignores_syncs: bool,
     /// The number of mutating operations so far. The power fails when it reaches `crash_at`.
     operations: u64,
     crash_at: Option<u64>,
     faults: Vec<Fault>,
-    holds: Vec<Hold>,
+    breakpoints: Vec<Breakpoint>,
     /// Whether an injected fault has been triggered.
-    hurt: bool,
+    fault_triggered: bool,
     capacity: Option<u64>,
     /// A space limit that, unlike `capacity`, is not reflected in the reported free space.
     quota: Option<u64>,
 }
 
 enum NameChange {
-    Made(String, usize),
+    Created(String, usize),
     Renamed(String, String),
     Removed(String),
 }
@@ -119,7 +119,7 @@ pub(crate) enum Operation {
     /// A sync of a file or of the directory.
     Sync,
     /// A query of the free disk space.
-    Look,
+    QuerySpace,
 }
 
 struct Fault {
@@ -132,30 +132,32 @@ struct Fault {
 }
 
 /// A request to pause a thread at its next operation of a given kind.
-struct Hold {
+struct Breakpoint {
     thread: &'static str,
     operation: Operation,
     reached: Sender<()>,
-    go_on: Receiver<()>,
+    resume: Receiver<()>,
 }
 
 /// The handle to a thread that is or will be paused at a breakpoint. Dropping the handle resumes
 /// the thread.
-pub(crate) struct Held {
+pub(crate) struct BreakpointHandle {
     reached: Receiver<()>,
-    go_on: Sender<()>,
+    resume: Sender<()>,
 }
 
-impl Held {
+impl BreakpointHandle {
     /// Waits until the thread reaches the breakpoint.
     pub(crate) fn wait(&self) {
-        self.reached.recv_timeout(PATIENCE).expect("the thread did not reach the breakpoint");
+        self.reached
+            .recv_timeout(BREAKPOINT_TIMEOUT)
+            .expect("the thread did not reach the breakpoint");
     }
 
     /// Resumes the thread after [`BreakpointHandle::wait`], and returns once it is running again.
-    pub(crate) fn go_on(self) {
-        drop(self.go_on);
-        self.reached.recv_timeout(PATIENCE).expect("the thread did not resume");
+    pub(crate) fn resume(self) {
+        drop(self.resume);
+        self.reached.recv_timeout(BREAKPOINT_TIMEOUT).expect("the thread did not resume");
     }
 }
 
@@ -188,8 +190,8 @@ impl SimDisk {
     /// operations on this handle fail.
     pub(crate) fn power_loss(&self, rng: &mut Rng) -> Self {
         let mut state = self.state();
-        let keep_of_all = *rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
-        let each_its_own = rng.one_in(3);
+        let default_keep_percent = *rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
+        let varies_per_file = rng.one_in(3);
         let changes = std::mem::take(&mut state.names_changed);
         let kept = match rng.below(3) {
             0 => 0,
@@ -201,10 +203,11 @@ impl SimDisk {
         let mut files = std::mem::take(&mut state.files);
         files.retain(|id, _| names.values().any(|named| named == id));
         for file in files.values_mut() {
-            let keep = if each_its_own { *rng.pick(&[0, 50, 100]) } else { keep_of_all };
+            let keep =
+                if varies_per_file { *rng.pick(&[0, 50, 100]) } else { default_keep_percent };
             file.lose_power(rng, keep);
         }
-        state.become_new(files, names.clone(), names, Vec::new())
+        state.into_successor(files, names.clone(), names, Vec::new())
     }
 
     /// Simulates a process kill, which neither loses nor syncs cached data. Returns the handle for
@@ -215,12 +218,12 @@ impl SimDisk {
         let names = std::mem::take(&mut state.names);
         let durable = std::mem::take(&mut state.names_durable);
         let changed = std::mem::take(&mut state.names_changed);
-        state.become_new(files, names, durable, changed)
+        state.into_successor(files, names, durable, changed)
     }
 
     /// Sets whether syncs report success without making anything durable.
-    pub(crate) fn lie_about_syncs(&self, lies: bool) {
-        self.state().lies = lies;
+    pub(crate) fn set_ignore_syncs(&self, ignore_syncs: bool) {
+        self.state().ignores_syncs = ignore_syncs;
     }
 
     /// Schedules a power loss after `operations` more writes, syncs, truncations or directory
@@ -232,7 +235,7 @@ impl SimDisk {
 
     /// Cancels [`SimDisk::crash_after`], all injected faults and all space limits. Past failures
     /// are not undone.
-    pub(crate) fn hurt_no_more(&self) {
+    pub(crate) fn clear_faults(&self) {
         let mut state = self.state();
         state.crash_at = None;
         state.faults.clear();
@@ -240,58 +243,65 @@ impl SimDisk {
     }
 
     /// Returns whether the power has failed or an injected fault has been triggered.
-    pub(crate) fn is_hurt(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         let state = self.state();
-        state.dead || state.hurt
+        state.dead || state.fault_triggered
     }
 
     /// Makes writes to files whose names contain `name_part` fail, after `skip` more have
     /// succeeded. A failed write may be partially applied.
     pub(crate) fn fail_writes(&self, name_part: &str, skip: u64, errno: i32) {
-        self.fault(Operation::Write, name_part, skip, errno);
+        self.inject_fault(Operation::Write, name_part, skip, errno);
     }
 
     /// Makes syncs of files whose names contain `name_part` fail, after `skip` more have succeeded.
     /// The unsynced data is lost. An empty `name_part` matches every file, and also directory
     /// syncs.
     pub(crate) fn fail_syncs(&self, name_part: &str, skip: u64, errno: i32) {
-        self.fault(Operation::Sync, name_part, skip, errno);
+        self.inject_fault(Operation::Sync, name_part, skip, errno);
     }
 
     /// Makes reads from files whose names contain `name_part` fail.
     pub(crate) fn fail_reads(&self, name_part: &str) {
-        self.fault(Operation::Read, name_part, 0, EIO);
+        self.inject_fault(Operation::Read, name_part, 0, EIO);
     }
 
     /// Pauses the named thread at its next operation of the given kind.
-    pub(crate) fn hold(&self, thread: &'static str, operation: Operation) -> Held {
+    pub(crate) fn set_breakpoint(
+        &self,
+        thread: &'static str,
+        operation: Operation,
+    ) -> BreakpointHandle {
         let (reached, when_reached) = mpsc::channel();
-        let (let_go, go_on) = mpsc::channel();
-        self.state().holds.push(Hold { thread, operation, reached, go_on });
-        Held { reached: when_reached, go_on: let_go }
+        let (resume_sender, resume) = mpsc::channel();
+        self.state().breakpoints.push(Breakpoint { thread, operation, reached, resume });
+        BreakpointHandle { reached: when_reached, resume: resume_sender }
     }
 
     /// Blocks the calling thread if a breakpoint matches it and the operation.
-    fn pause(&self, operation: Operation) {
+    fn check_breakpoint(&self, operation: Operation) {
         let here = thread::current();
-        let is_it = |hold: &Hold| hold.operation == operation && here.name() == Some(hold.thread);
+        let matches = |breakpoint: &Breakpoint| {
+            breakpoint.operation == operation && here.name() == Some(breakpoint.thread)
+        };
         let mut state = self.state();
-        let hold = state.holds.iter().position(is_it).map(|at| state.holds.remove(at));
+        let breakpoint =
+            state.breakpoints.iter().position(matches).map(|at| state.breakpoints.remove(at));
         drop(state);
-        if let Some(hold) = hold {
-            let _ = hold.reached.send(()); // the test may not be waiting
-            let _ = hold.go_on.recv(); // also returns when the handle is dropped
-            let _ = hold.reached.send(());
+        if let Some(breakpoint) = breakpoint {
+            let _ = breakpoint.reached.send(()); // the test may not be waiting
+            let _ = breakpoint.resume.recv(); // also returns when the handle is dropped
+            let _ = breakpoint.reached.send(());
         }
     }
 
     /// Sets the capacity of the disk in bytes.
-    pub(crate) fn capacity(&self, bytes: u64) {
+    pub(crate) fn set_capacity(&self, bytes: u64) {
         self.state().capacity = Some(bytes);
     }
 
     /// Sets a disk quota in bytes. The quota is not reflected in the reported free space.
-    pub(crate) fn quota(&self, bytes: u64) {
+    pub(crate) fn set_quota(&self, bytes: u64) {
         self.state().quota = Some(bytes);
     }
 
@@ -315,7 +325,7 @@ impl SimDisk {
     }
 
     /// Returns the current contents of a file.
-    pub(crate) fn bytes_of(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn file_contents(&self, name: &str) -> Vec<u8> {
         let state = self.state();
         let file = &state.files[&state.names[name]];
         let mut bytes = vec![0; file.cached.len as usize];
@@ -323,7 +333,7 @@ impl SimDisk {
         bytes
     }
 
-    fn fault(&self, operation: Operation, name_part: &str, skip: u64, errno: i32) {
+    fn inject_fault(&self, operation: Operation, name_part: &str, skip: u64, errno: i32) {
         let name_part = name_part.to_owned();
         self.state().faults.push(Fault { operation, name_part, skip, errno });
     }
@@ -340,7 +350,7 @@ impl fmt::Debug for SimDisk {
 }
 
 impl State {
-    fn become_new(
+    fn into_successor(
         &mut self,
         files: BTreeMap<usize, File>,
         names: BTreeMap<String, usize>,
@@ -350,39 +360,39 @@ impl State {
         self.dead = true;
         SimDisk(Arc::new(Mutex::new(State {
             files,
-            files_made: self.files_made,
+            files_created: self.files_created,
             names,
             names_durable,
             names_changed,
             rng: self.rng.take(),
-            lies: self.lies,
+            ignores_syncs: self.ignores_syncs,
             capacity: self.capacity,
             quota: self.quota,
             ..State::default()
         })))
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.dead { Err(io::Error::other("simulated power failure")) } else { Ok(()) }
     }
 
     /// Counts a mutating operation, and returns whether the power fails during it.
     fn begin(&mut self) -> io::Result<bool> {
-        self.alive()?;
+        self.check_alive()?;
         self.operations += 1;
         self.dead = self.crash_at == Some(self.operations);
         Ok(self.dead)
     }
 
     /// Counts an atomic operation like [`State::begin`], and fails if the power fails during it.
-    fn begin_whole(&mut self) -> io::Result<()> {
+    fn begin_atomic(&mut self) -> io::Result<()> {
         self.begin()?;
-        self.alive()
+        self.check_alive()
     }
 
     /// Returns an error if an injected fault matches an operation on a file, or on the directory if
     /// `id` is `None`.
-    fn fault(&mut self, operation: Operation, id: Option<usize>) -> io::Result<()> {
+    fn check_fault(&mut self, operation: Operation, id: Option<usize>) -> io::Result<()> {
         let (names, faults) = (&self.names, &mut self.faults);
         for fault in faults.iter_mut().filter(|fault| fault.operation == operation) {
             let part = &fault.name_part;
@@ -391,7 +401,7 @@ impl State {
                 continue;
             }
             if fault.skip == 0 {
-                self.hurt = true;
+                self.fault_triggered = true;
                 assert!(fault.errno != PANIC, "injected panic");
                 return Err(io::Error::from_raw_os_error(fault.errno));
             }
@@ -414,7 +424,7 @@ impl State {
     }
 
     /// Returns how many bytes of a write of `length` bytes fit on the disk.
-    fn room(&self, id: usize, offset: u64, length: usize) -> usize {
+    fn writable_bytes(&self, id: usize, offset: u64, length: usize) -> usize {
         let capacities = [self.capacity, self.quota];
         let Some(capacity) = capacities.into_iter().flatten().min() else { return length };
         let mut free = capacity.saturating_sub(self.used_bytes()) / PAGE as u64;
@@ -449,7 +459,7 @@ impl State {
 impl NameChange {
     fn apply(self, names: &mut BTreeMap<String, usize>) {
         match self {
-            Self::Made(name, id) => {
+            Self::Created(name, id) => {
                 names.insert(name, id);
             }
             Self::Renamed(from, to) => {
@@ -487,10 +497,10 @@ impl File {
             return;
         }
         let (first, last) = (from as usize / SECTOR, (to as usize - 1) / SECTOR);
-        for page in first / SECTORS_OF_PAGE..=last / SECTORS_OF_PAGE {
-            let start = first.saturating_sub(page * SECTORS_OF_PAGE);
-            let end = (last - page * SECTORS_OF_PAGE).min(SECTORS_OF_PAGE - 1);
-            let mask = (0xff_u8 << start) & (0xff_u8 >> (SECTORS_OF_PAGE - 1 - end));
+        for page in first / SECTORS_PER_PAGE..=last / SECTORS_PER_PAGE {
+            let start = first.saturating_sub(page * SECTORS_PER_PAGE);
+            let end = (last - page * SECTORS_PER_PAGE).min(SECTORS_PER_PAGE - 1);
+            let mask = (0xff_u8 << start) & (0xff_u8 >> (SECTORS_PER_PAGE - 1 - end));
             *self.dirty.entry(page).or_default() |= mask;
         }
     }
@@ -504,7 +514,7 @@ impl File {
     }
 
     /// Reloads all clean sectors from the durable image.
-    fn forget_cached(&mut self) {
+    fn evict_cached(&mut self) {
         for page in 0..self.cached.pages.len() {
             let dirty = self.dirty.get(&page).copied().unwrap_or(0);
             copy_sectors(&self.durable, &mut self.cached, page, !dirty);
@@ -524,7 +534,7 @@ impl File {
 
     fn lose_power(&mut self, rng: &mut Rng, keep_percent: u64) {
         for (page, dirty) in std::mem::take(&mut self.dirty) {
-            let kept = (0..SECTORS_OF_PAGE).filter(|_| rng.below(100) < keep_percent);
+            let kept = (0..SECTORS_PER_PAGE).filter(|_| rng.below(100) < keep_percent);
             let mask = kept.fold(0, |mask, sector| mask | 1 << sector);
             copy_sectors(&self.cached, &mut self.durable, page, mask & dirty);
         }
@@ -604,7 +614,7 @@ fn copy_sectors(from: &Image, to: &mut Image, page: usize, mask: u8) {
             let source = source.unwrap_or(zeros());
             let target = to.page(page).get_or_insert_with(|| Arc::clone(zeros()));
             let target = Arc::make_mut(target);
-            for sector in (0..SECTORS_OF_PAGE).filter(|sector| mask >> sector & 1 == 1) {
+            for sector in (0..SECTORS_PER_PAGE).filter(|sector| mask >> sector & 1 == 1) {
                 let bytes = sector * SECTOR..(sector + 1) * SECTOR;
                 target[bytes.clone()].copy_from_slice(&source[bytes]);
             }
@@ -620,22 +630,22 @@ fn zeros() -> &'static Arc<[u8; PAGE]> {
 impl Disk for SimDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let state = self.state();
-        state.alive()?;
+        state.check_alive()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state();
-        state.alive()?;
+        state.check_alive()?;
         let id = match state.names.get(name) {
             Some(id) => *id,
             None => {
-                state.begin_whole()?;
-                state.files_made += 1;
-                let id = state.files_made;
+                state.begin_atomic()?;
+                state.files_created += 1;
+                let id = state.files_created;
                 state.files.insert(id, File::default());
                 state.names.insert(name.to_owned(), id);
-                state.names_changed.push(NameChange::Made(name.to_owned(), id));
+                state.names_changed.push(NameChange::Created(name.to_owned(), id));
                 id
             }
         };
@@ -644,7 +654,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.begin_whole()?;
+        state.begin_atomic()?;
         let id = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         state.names.insert(to.to_owned(), id);
         state.names_changed.push(NameChange::Renamed(from.to_owned(), to.to_owned()));
@@ -653,17 +663,17 @@ impl Disk for SimDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.begin_whole()?;
+        state.begin_atomic()?;
         state.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
         state.names_changed.push(NameChange::Removed(name.to_owned()));
         Ok(())
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.begin_whole()?;
-        state.fault(Operation::Sync, None)?;
-        if !state.lies {
+        state.begin_atomic()?;
+        state.check_fault(Operation::Sync, None)?;
+        if !state.ignores_syncs {
             state.names_durable = state.names.clone();
             state.names_changed.clear();
         }
@@ -672,25 +682,25 @@ impl Disk for SimDisk {
 
     fn len(&self, name: &str) -> io::Result<u64> {
         let state = self.state();
-        state.alive()?;
+        state.check_alive()?;
         let id = state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(state.files[id].cached.len)
     }
 
-    fn room(&self) -> Room {
+    fn disk_space(&self) -> DiskSpace {
         let state = self.state();
-        let known = |total_bytes: u64| Room {
+        let known = |total_bytes: u64| DiskSpace {
             total_bytes,
             free_bytes: total_bytes.saturating_sub(state.used_bytes()),
-            withheld_bytes: 0,
+            root_reserved_bytes: 0,
         };
-        let room = state.capacity.map_or(Room::default(), known);
+        let space = state.capacity.map_or(DiskSpace::default(), known);
         drop(state);
-        self.pause(Operation::Look); // pause after reading, so the result can become stale
-        room
+        self.check_breakpoint(Operation::QuerySpace); // pause after reading, so the result can become stale
+        space
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "a simulated disk".to_owned()
     }
 }
@@ -704,14 +714,14 @@ struct SimFile {
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
         let mut state = self.disk.state();
-        state.alive()?;
+        state.check_alive()?;
         Ok(state.file(self.id).cached.len)
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.alive()?;
-        state.fault(Operation::Read, Some(self.id))?;
+        state.check_alive()?;
+        state.check_fault(Operation::Read, Some(self.id))?;
         let file = state.file(self.id);
         if offset + out.len() as u64 > file.cached.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -723,9 +733,9 @@ impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state();
         let torn = state.begin()?;
-        let failed = state.fault(Operation::Write, Some(self.id));
-        let room = state.room(self.id, offset, data.len());
-        let mut written = room;
+        let failed = state.check_fault(Operation::Write, Some(self.id));
+        let space = state.writable_bytes(self.id, offset, data.len());
+        let mut written = space;
         if torn || failed.is_err() {
             // A torn write keeps a prefix of whole sectors.
             let sectors = state.random().below((data.len() / SECTOR) as u64 + 1) as usize;
@@ -734,10 +744,10 @@ impl DiskFile for SimFile {
             written = written.min(prefix);
         }
         state.file(self.id).write(offset, &data[..written]);
-        state.alive()?;
+        state.check_alive()?;
         failed?;
-        if room < data.len() {
-            state.hurt = true;
+        if space < data.len() {
+            state.fault_triggered = true;
             let errno = if state.quota.is_some() { EDQUOT } else { ENOSPC };
             return Err(io::Error::from_raw_os_error(errno));
         }
@@ -747,34 +757,34 @@ impl DiskFile for SimFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.begin_whole()?;
+        state.begin_atomic()?;
         state.file(self.id).set_len(len);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.pause(Operation::Sync);
+        self.disk.check_breakpoint(Operation::Sync);
         let mut state = self.disk.state();
-        state.begin_whole()?;
-        let failed = state.fault(Operation::Sync, Some(self.id));
-        let lies = state.lies;
+        state.begin_atomic()?;
+        let failed = state.check_fault(Operation::Sync, Some(self.id));
+        let ignore_syncs = state.ignores_syncs;
         let file = state.file(self.id);
         if failed.is_err() {
             file.dirty.clear(); // like Linux, mark the sectors clean without writing them
-        } else if !lies {
+        } else if !ignore_syncs {
             file.sync();
         }
         failed
     }
 
-    fn forget_cached(&self) -> io::Result<()> {
+    fn evict_cached(&self) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.alive()?;
-        state.file(self.id).forget_cached();
+        state.check_alive()?;
+        state.file(self.id).evict_cached();
         Ok(())
     }
 
-    fn fill(&self, len: u64) -> io::Result<()> {
+    fn zero_fill(&self, len: u64) -> io::Result<()> {
         fill_by_pages(self, len)
     }
 
@@ -784,8 +794,8 @@ impl DiskFile for SimFile {
 
     fn can_grow(&self, more: u64) -> io::Result<bool> {
         let mut state = self.disk.state();
-        state.alive()?;
+        state.check_alive()?;
         let len = state.file(self.id).cached.len;
-        Ok(state.room(self.id, len, more as usize) == more as usize)
+        Ok(state.writable_bytes(self.id, len, more as usize) == more as usize)
     }
 }

@@ -1,6 +1,6 @@
 //! Sends conformance requests over gRPC.
 
-use super::{TIMEOUT_MS, failed};
+use super::{TIMEOUT_MS, error_response};
 use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
 use crate::api::conformance::step::Op;
 use bytes::Bytes;
@@ -13,16 +13,16 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
     let (keyspace, key) = (request.keyspace.clone(), Bytes::from(request.key(0)));
     let put = put_request(request, 0);
     let response = match (request.op, &request.items[0].action) {
-        (Op::Batch, _) => return batch(client, request).await,
+        (Op::Batch, _) => return send_batch(client, request).await,
         (Op::List, _) => return list(client, request).await,
         (_, Action::Read) => {
             let (r, without_values) = (request.r, request.op == Op::Head);
             let get =
                 v1::GetRequest { keyspace, key, r, timeout_ms, without_values, explain: false };
             let reply = kv.get(get).await.map(tonic::Response::into_inner);
-            reply.map(|reply| read(reply.siblings, reply.context, !without_values))
+            reply.map(|reply| read_response(reply.siblings, reply.context, !without_values))
         }
-        (_, Action::Put(_)) => kv.put(put).await.map(|reply| written(reply.into_inner())),
+        (_, Action::Put(_)) => kv.put(put).await.map(|reply| write_response(reply.into_inner())),
         (_, Action::Delete) => {
             let v1::PutRequest { context, w, strict, request_id, replace, only_if, retry, .. } =
                 put;
@@ -39,11 +39,11 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
                 only_if,
                 retry,
             };
-            kv.delete(delete).await.map(|reply| written(reply.into_inner()))
+            kv.delete(delete).await.map(|reply| write_response(reply.into_inner()))
         }
         (_, Action::Touch) => {
             let touch = v1::TouchRequest { keyspace, key, ttl_ms: request.ttl_ms, timeout_ms };
-            kv.touch(touch).await.map(|reply| written(reply.into_inner()))
+            kv.touch(touch).await.map(|reply| write_response(reply.into_inner()))
         }
         (_, &Action::Add(by)) => {
             let (request_id, retry) = (put.request_id, put.retry);
@@ -65,7 +65,7 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
         }
         (_, action) => unreachable!("{action:?} has no gRPC call"),
     };
-    Ok(vec![response.or_else(of_status)?])
+    Ok(vec![response.or_else(response_from_status)?])
 }
 
 fn put_request(request: &Request, index: usize) -> v1::PutRequest {
@@ -104,26 +104,28 @@ fn put_request(request: &Request, index: usize) -> v1::PutRequest {
 }
 
 /// Sends a batch of two puts, followed by a batch of one get.
-async fn batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
+async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
     let (puts, timeout_ms) = (vec![put_request(request, 0), put_request(request, 1)], TIMEOUT_MS);
     let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;
     let mut responses = Vec::new();
     for put in reply.map_err(|status| status.to_string())?.into_inner().outcomes {
         responses.push(match put.outcome.ok_or("a put has no outcome")? {
-            put_outcome::Outcome::Stored(reply) => written(reply),
-            put_outcome::Outcome::Failed(detail) => of_detail(&detail, None)?,
+            put_outcome::Outcome::Stored(reply) => write_response(reply),
+            put_outcome::Outcome::Failed(detail) => response_from_detail(&detail, None)?,
         });
     }
     let (keyspace, keys) = (request.keyspace.clone(), vec![request.key(2).into()]);
     let get = v1::GetManyRequest { keyspace, keys, r: request.r, timeout_ms };
     let outcomes = match client.kv().get_many(get).await {
         Ok(reply) => reply.into_inner().outcomes,
-        Err(status) => return Ok([responses, vec![of_status(status)?]].concat()),
+        Err(status) => return Ok([responses, vec![response_from_status(status)?]].concat()),
     };
     for get in outcomes {
         responses.push(match get.outcome.ok_or("a get has no outcome")? {
-            get_outcome::Outcome::Found(reply) => read(reply.siblings, reply.context, true),
-            get_outcome::Outcome::Failed(detail) => of_detail(&detail, None)?,
+            get_outcome::Outcome::Found(reply) => {
+                read_response(reply.siblings, reply.context, true)
+            }
+            get_outcome::Outcome::Failed(detail) => response_from_detail(&detail, None)?,
         });
     }
     Ok(responses)
@@ -147,7 +149,9 @@ async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, Strin
         }
         let key = |item: &v1::ScanItem| tests::process::text(&item.key);
         listed.extend(
-            page.items.into_iter().map(|it| (key(&it), read(it.siblings, it.context, true))),
+            page.items
+                .into_iter()
+                .map(|it| (key(&it), read_response(it.siblings, it.context, true))),
         );
         if page.next.is_empty() {
             return request.by_key(listed);
@@ -156,7 +160,11 @@ async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, Strin
     }
 }
 
-pub(super) fn read(siblings: Vec<v1::Sibling>, context: Bytes, has_values: bool) -> Response {
+pub(super) fn read_response(
+    siblings: Vec<v1::Sibling>,
+    context: Bytes,
+    has_values: bool,
+) -> Response {
     let value = |sibling: v1::Sibling| Value {
         bytes: has_values.then_some(sibling.value),
         size: Some(sibling.size),
@@ -169,7 +177,7 @@ pub(super) fn read(siblings: Vec<v1::Sibling>, context: Bytes, has_values: bool)
     Response { values, context: Some(context), ..Response::default() }
 }
 
-fn written(reply: v1::WriteReply) -> Response {
+fn write_response(reply: v1::WriteReply) -> Response {
     Response {
         revision: Some(reply.revision),
         siblings: Some(reply.siblings.into()),
@@ -178,12 +186,15 @@ fn written(reply: v1::WriteReply) -> Response {
     }
 }
 
-fn of_status(status: Status) -> Result<Response, String> {
+fn response_from_status(status: Status) -> Result<Response, String> {
     let detail = proto::error::detail(&status).ok_or_else(|| status.to_string())?;
-    of_detail(&detail, Some(status.code()))
+    response_from_detail(&detail, Some(status.code()))
 }
 
-fn of_detail(detail: &v1::ErrorDetail, actual: Option<Code>) -> Result<Response, String> {
+fn response_from_detail(
+    detail: &v1::ErrorDetail,
+    actual: Option<Code>,
+) -> Result<Response, String> {
     let outcome = match detail.outcome() {
         v1::Outcome::Unspecified => "",
         v1::Outcome::Applied => "applied",
@@ -192,5 +203,5 @@ fn of_detail(detail: &v1::ErrorDetail, actual: Option<Code>) -> Result<Response,
     };
     let code = detail.code().as_str_name().trim_start_matches("ERROR_CODE_");
     let has_status = |(_, expected, _)| actual.is_none_or(|actual| actual == expected);
-    failed((code, outcome), format!("{detail:?}"), has_status)
+    error_response((code, outcome), format!("{detail:?}"), has_status)
 }

@@ -1,7 +1,7 @@
 //! Sends conformance requests over HTTP.
 
 use super::{
-    ERRORS, TIMEOUT_MS, base64, failed, json_bytes, json_context, json_key, json_lines,
+    ERRORS, TIMEOUT_MS, base64, error_response, json_bytes, json_context, json_key, json_lines,
     json_number, ttl_text,
 };
 use crate::api::conformance::request::{
@@ -10,7 +10,7 @@ use crate::api::conformance::request::{
 use crate::api::conformance::step::{ForeignHeader, Op};
 use proto::context::{from_text, to_text};
 use serde_json::{Value as Json, json};
-use tests::http::{Answer, Connection};
+use tests::http::{Connection, HttpResponse};
 use tests::process::text;
 
 pub(super) async fn send(
@@ -29,7 +29,7 @@ pub(super) async fn send(
         (_, Action::Add(by)) => ("POST", format!("{key}add={by}&"), Vec::new()),
         (_, action) => unreachable!("{action:?} has no HTTP request"),
     };
-    let answer = ask(connection, request, (method, &target), &body).await?;
+    let answer = send_request(connection, request, (method, &target), &body).await?;
     let context = from_text(answer.header("kvd-context"));
     let number = |name| answer.header(name).parse().unwrap_or(0);
     let is_read = matches!(request.op, Op::Get | Op::Head);
@@ -58,8 +58,8 @@ pub(super) async fn send(
         304 if is_read => Response { status: Status::NotModified, ..Response::default() },
         404 if is_read => Response::default(),
         409 if request.op == Op::Head => Response::at_least(2),
-        409 if is_read => read(&answer.json()),
-        _ => return Ok(vec![of_error(&answer)?; request.items.len()]),
+        409 if is_read => read_response(&answer.json()),
+        _ => return Ok(vec![response_from_error(&answer)?; request.items.len()]),
     };
     let etag = context.as_ref().map(|context| format!("\"{}\"", to_text(context)));
     if etag.as_deref() != Some(answer.header("etag")) {
@@ -68,19 +68,19 @@ pub(super) async fn send(
     Ok(vec![Response { context, ..response }])
 }
 
-async fn ask(
+async fn send_request(
     connection: &mut Connection,
     request: &Request,
     (method, target): (&str, &str),
     body: &[u8],
-) -> Result<Answer, String> {
+) -> Result<HttpResponse, String> {
     let mut path = format!("/v1/kv/{}{target}timeout={TIMEOUT_MS}ms", request.keyspace);
     path.extend(request.r.map(|r| format!("&r={r}")));
     path.extend(request.w.map(|w| format!("&w={w}")));
     path.extend(request.strict.map(|strict| format!("&strict={strict}")));
     let headers = headers(request);
     let headers: Vec<(&str, &str)> = headers.iter().map(|(name, it)| (*name, &it[..])).collect();
-    connection.ask((method, &path), &headers, body).await.map_err(|error| error.to_string())
+    connection.send((method, &path), &headers, body).await.map_err(|error| error.to_string())
 }
 
 fn headers(request: &Request) -> Vec<(&'static str, String)> {
@@ -126,15 +126,15 @@ fn batch_body(request: &Request) -> Vec<u8> {
     body
 }
 
-fn batch_responses(answer: &Answer) -> Result<Vec<Response>, String> {
+fn batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String> {
     let lines = json_lines(&answer.body)?;
     let failures = lines.iter().filter(|line| line["error"].is_object()).count();
     if answer.header("kvd-failed").parse().unwrap_or(0) != failures {
         return Err(format!("Kvd-Failed is wrong: {answer:?}"));
     }
     let response = |line: &Json| match line {
-        _ if line["error"].is_object() => of_json(&line["error"], None),
-        _ if line["values"].is_array() => Ok(read(line)),
+        _ if line["error"].is_object() => response_from_json(&line["error"], None),
+        _ if line["values"].is_array() => Ok(read_response(line)),
         _ => Ok(Response {
             revision: Some(json_number(&line["revision"]).unwrap_or(0)),
             siblings: Some(json_number(&line["siblings"]).unwrap_or(1)),
@@ -150,23 +150,23 @@ async fn list(connection: &mut Connection, request: &Request) -> Result<Vec<Resp
     loop {
         let (group, limit) = (&request.group, request.page_size);
         let target = format!("?prefix={group}/&limit={limit}&after={after}&");
-        let answer = ask(connection, request, ("GET", &target), b"").await?;
+        let answer = send_request(connection, request, ("GET", &target), b"").await?;
         if answer.status != 200 {
-            return Ok(vec![of_error(&answer)?; request.items.len()]);
+            return Ok(vec![response_from_error(&answer)?; request.items.len()]);
         }
         let lines = json_lines(&answer.body)?;
         after = answer.header("kvd-next").to_owned();
         if lines.len() > limit as usize || (lines.is_empty() && !after.is_empty()) {
             return Err(format!("empty or oversized page: {answer:?}"));
         }
-        listed.extend(lines.iter().map(|line| (json_key(line), read(line))));
+        listed.extend(lines.iter().map(|line| (json_key(line), read_response(line))));
         if after.is_empty() {
             return request.by_key(listed);
         }
     }
 }
 
-fn read(document: &Json) -> Response {
+fn read_response(document: &Json) -> Response {
     let value = |value: &Json| Value {
         bytes: json_bytes(value, "value"),
         expires_at_ms: Some(json_number(&value["expires_at_ms"]).unwrap_or(0)),
@@ -177,9 +177,9 @@ fn read(document: &Json) -> Response {
     Response { values, context: json_context(document), ..Response::default() }
 }
 
-fn of_error(answer: &Answer) -> Result<Response, String> {
+fn response_from_error(answer: &HttpResponse) -> Result<Response, String> {
     if let [error] = &json_lines(&answer.body)?[..] {
-        return of_json(error, Some(answer.status));
+        return response_from_json(error, Some(answer.status));
     }
     // The response to HEAD has only a status.
     let codes = ERRORS.iter().filter(|error| error.1 == answer.status).map(|error| error.0);
@@ -187,8 +187,8 @@ fn of_error(answer: &Answer) -> Result<Response, String> {
     Ok(Response { status, message, ..Response::default() })
 }
 
-fn of_json(error: &Json, actual: Option<u16>) -> Result<Response, String> {
+fn response_from_json(error: &Json, actual: Option<u16>) -> Result<Response, String> {
     let field = |name: &str| error[name].as_str().unwrap_or_default();
     let has_status = |(expected, _, _)| actual.is_none_or(|actual| actual == expected);
-    failed((field("code"), field("outcome")), format!("{actual:?} {error}"), has_status)
+    error_response((field("code"), field("outcome")), format!("{actual:?} {error}"), has_status)
 }

@@ -1,7 +1,7 @@
 //! Sends conformance requests through kvctl.
 
 use super::{
-    base64, failed, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
+    base64, error_response, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
 };
 use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
 use crate::api::conformance::step::Op;
@@ -22,16 +22,16 @@ pub(super) fn send(
     request: &Request,
 ) -> Result<(Vec<Response>, Bytes), String> {
     let common = ["-k", &request.keyspace, "-o", "json", "--timeout", "60s", "--yes"];
-    let command = Kvctl::new(dir, address, &common).args_of(&arguments(dir, request));
-    let output = run(command.args_of(&flags(request)).stdin(&input(request)));
+    let command = Kvctl::new(dir, address, &common).with_args(&arguments(dir, request));
+    let output = run(command.with_args(&flags(request)).stdin(&input(request)));
     let responses = match output.status.code() {
         Some(3) if matches!(request.op, Op::Get | Op::Head) => {
             let saved = std::fs::read_to_string(dir.join("context")).unwrap_or_default();
             let context = from_text(&saved).filter(|_| request.op == Op::Get);
             vec![Response { context, ..Response::default() }]
         }
-        Some(0) => succeeded(request, &output)?,
-        _ => vec![of_error(&output)?; request.items.len()],
+        Some(0) => parse_success(request, &output)?,
+        _ => vec![response_from_error(&output)?; request.items.len()],
     };
     Ok((responses, output.stdout.into()))
 }
@@ -101,18 +101,19 @@ fn input(request: &Request) -> Vec<u8> {
     format!("{row}\n").into_bytes()
 }
 
-fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String> {
+fn parse_success(request: &Request, output: &Output) -> Result<Vec<Response>, String> {
     let documents = json_lines(&output.stdout)?;
     let first = documents.first().cloned().unwrap_or_default();
     let rows = first["data"].as_array().into_iter().flatten();
     let response = match request.op {
-        Op::Get => read(&first, "siblings"),
+        Op::Get => read_response(&first, "siblings"),
         Op::Head => {
             let count = json_number(&first["siblings"]).unwrap_or(0) as usize;
             Response { values: vec![Value::default(); count], ..Response::default() }
         }
         Op::List => {
-            return request.by_key(rows.map(|row| (json_key(row), read(row, "values"))).collect());
+            return request
+                .by_key(rows.map(|row| (json_key(row), read_response(row, "values"))).collect());
         }
         Op::Smembers => {
             let key = |row: &Json| format!("{}/{}", request.group, row["member"].as_str().unwrap());
@@ -121,7 +122,7 @@ fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String
         Op::Dump => {
             let keys = documents.chunk_by(|a, b| json_key(a) == json_key(b));
             return request
-                .by_key(keys.map(|lines| (json_key(&lines[0]), dumped(lines))).collect());
+                .by_key(keys.map(|lines| (json_key(&lines[0]), dump_response(lines))).collect());
         }
         Op::Put | Op::Delete | Op::Touch => Response {
             revision: Some(json_number(&first["revision"]).unwrap_or(0)),
@@ -140,7 +141,7 @@ fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String
     Ok(vec![response; request.items.len()])
 }
 
-fn read(document: &Json, field: &str) -> Response {
+fn read_response(document: &Json, field: &str) -> Response {
     let value = |value: &Json| Value {
         bytes: json_bytes(value, "value"),
         size: json_number(&value["size"]),
@@ -151,7 +152,7 @@ fn read(document: &Json, field: &str) -> Response {
     Response { values, context: json_context(document), ..Response::default() }
 }
 
-fn dumped(lines: &[Json]) -> Response {
+fn dump_response(lines: &[Json]) -> Response {
     let value = |line: &Json| Value {
         bytes: json_bytes(line, "value"),
         expires_at_ms: Some(json_number(&line["expires_at_ms"]).unwrap_or(0)),
@@ -169,7 +170,7 @@ fn unix_ms(rfc3339: &str) -> u64 {
 
 /// Parses the error of a failed command. Bulk commands report failed keys on standard output, and
 /// all others use standard error.
-fn of_error(output: &Output) -> Result<Response, String> {
+fn response_from_error(output: &Output) -> Result<Response, String> {
     let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     let documents = [text(&output.stdout), text(&output.stderr)].map(|stream| {
         let start = stream.find('{')?;
@@ -183,5 +184,5 @@ fn of_error(output: &Output) -> Result<Response, String> {
     let outcome = error["outcome"].as_str().unwrap_or_default();
     let has_status =
         |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
-    failed((code, outcome), format!("{}: {printed}", output.status), has_status)
+    error_response((code, outcome), format!("{}: {printed}", output.status), has_status)
 }

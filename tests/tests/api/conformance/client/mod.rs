@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tests::http::Connection;
 use tests::process::{Kvctl, run};
-use tests::{PATIENCE, eventually};
+use tests::{WAIT_TIMEOUT, eventually};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
@@ -54,14 +54,14 @@ impl Clients {
         let (mut grpc, mut http, mut foreign_context) = (Vec::new(), Vec::new(), Bytes::new());
         // A node closes a connection that does not send its first request promptly.
         for address in addresses {
-            let client = Client::connect(std::slice::from_ref(address), PATIENCE);
+            let client = Client::connect(std::slice::from_ref(address), WAIT_TIMEOUT);
             let client = runtime.block_on(client).unwrap();
             let (key, timeout_ms) = ("foreign".into(), TIMEOUT_MS);
             let put = PutRequest { key, replace: true, timeout_ms, ..PutRequest::default() };
             foreign_context = runtime.block_on(client.kv().put(put)).unwrap().into_inner().context;
             grpc.push(client);
             let mut connection = runtime.block_on(Connection::open(address)).unwrap();
-            runtime.block_on(connection.ask(("GET", "/healthz"), &[], b"")).unwrap();
+            runtime.block_on(connection.send(("GET", "/healthz"), &[], b"")).unwrap();
             http.push(connection);
         }
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
@@ -113,7 +113,7 @@ impl Clients {
                 || all_are(Verdict::Match)
                 || all_are(Verdict::Absent)
             {
-                return Ok(grpc::read(reply.siblings, reply.context, true));
+                return Ok(grpc::read_response(reply.siblings, reply.context, true));
             }
             if Instant::now() > until {
                 return Err(format!("the replicas of {key} do not converge: {reply:?}"));
@@ -164,7 +164,7 @@ impl Clients {
 
 /// Builds the response for an error. `has_status` checks the transport's own status against
 /// [`ERRORS`].
-fn failed(
+fn error_response(
     (code, outcome): (&str, &str),
     message: String,
     has_status: impl Fn((u16, Code, i32)) -> bool,

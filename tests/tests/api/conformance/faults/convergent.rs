@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::Duration;
-use tests::http::Answer;
+use tests::http::HttpResponse;
 use tests::process::text;
 
 /// The keyspaces under test. The first two keep siblings, with a sloppy and a strict quorum.
@@ -51,7 +51,7 @@ fn send(
     (!is_over).then(|| client.request(method, path, header, body))
 }
 
-fn small_context(answer: &Answer) -> &str {
+fn checked_context(answer: &HttpResponse) -> &str {
     let context = answer.header("kvd-context");
     assert!(context.len() < CONTEXT_CHARS_MAX, "the context is too long: {answer:?}");
     context
@@ -123,7 +123,7 @@ impl Workload {
                 }
                 if let Some(answer) = &write.answer {
                     assert_eq!(answer.status, 204, "{path}: {}", text(&answer.body));
-                    (context, last) = (small_context(answer).to_owned(), value);
+                    (context, last) = (checked_context(answer).to_owned(), value);
                 }
             }
             self.sessions.lock().unwrap().push((path, last));
@@ -137,7 +137,7 @@ impl Workload {
             let permitted = acknowledged..=acknowledged + counter.unknown.load(Ordering::Relaxed);
             let get = observer.get(&format!("{keyspace}/total?r=3&"));
             assert_eq!(status(&get), Some(200), "{:?}", get.answer);
-            small_context(get.answer.as_ref().unwrap());
+            checked_context(get.answer.as_ref().unwrap());
             let total = number(&get).unwrap();
             eprintln!("the counter in {keyspace} is {total}; permitted: {permitted:?}");
             assert!(permitted.contains(&total), "{keyspace}: {total} is not in {permitted:?}");
@@ -151,7 +151,7 @@ impl Workload {
             let answer = observer.get(&format!("{path}r=3&")).answer.unwrap();
             let found = (answer.status != 404).then(|| text(&answer.body));
             assert_eq!(&found, last, "{path}");
-            small_context(&answer);
+            checked_context(&answer);
         }
     }
 }

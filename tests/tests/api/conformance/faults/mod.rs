@@ -10,12 +10,12 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::linearizability::{Found, Step, one_order};
-use tests::http::{Answer, Connection};
-use tests::load::{Load, Options};
+use tests::check::linearizability::{Observation, Step, check_linearizable};
+use tests::http::{Connection, HttpResponse};
+use tests::load::{Load, LoadOptions};
 use tests::net::Net;
-use tests::process::{Cluster, Node, ok, text};
-use tests::rng::{Rng, seed_of_run};
+use tests::process::{Cluster, Node, run_ok, text};
+use tests::rng::{Rng, test_seed};
 use tests::topology::{wait_until_healed, wait_until_level_active};
 use tests::{check, eventually};
 
@@ -44,7 +44,7 @@ enum Fault {
     FullRestart,
 }
 
-struct Shared {
+struct SharedState {
     addresses: Vec<String>,
     began: Instant,
     requests: AtomicUsize,
@@ -52,7 +52,7 @@ struct Shared {
 }
 
 /// Stops the clients even if the test panics, so that their scope can end.
-struct StopOnDrop<'a>(&'a Shared);
+struct StopOnDrop<'a>(&'a SharedState);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -65,7 +65,7 @@ struct Exchange {
     sent: Duration,
     answered: Duration,
     /// The definite response, if an attempt received one.
-    answer: Option<Answer>,
+    answer: Option<HttpResponse>,
     /// The number of attempts with an unknown outcome.
     unknown_attempts: usize,
 }
@@ -77,7 +77,7 @@ impl Exchange {
 }
 
 struct Client<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedState,
     rng: Rng,
     runtime: tokio::runtime::Runtime,
     /// The client ID, which forms the first half of each request ID.
@@ -86,7 +86,7 @@ struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    fn new(shared: &'a Shared, seed: u64) -> Self {
+    fn new(shared: &'a SharedState, seed: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut rng = Rng::new(seed);
         Self { shared, id: rng.bits(), rng, runtime, sequence: 0 }
@@ -123,7 +123,7 @@ impl<'a> Client<'a> {
                 let open =
                     tokio::time::timeout(Duration::from_millis(700), Connection::open(address));
                 let mut connection = open.await.ok()?.ok()?;
-                let ask = connection.ask((method, &path), &headers, body.as_bytes());
+                let ask = connection.send((method, &path), &headers, body.as_bytes());
                 Some(tokio::time::timeout(Duration::from_millis(700), ask).await)
             });
             if let Some(Ok(Ok(answer))) = &attempt {
@@ -145,7 +145,7 @@ impl<'a> Client<'a> {
     }
 
     /// Sends gets, deletes, and unconditional and conditional puts of unique numbers.
-    fn use_registers(mut self) -> Vec<(usize, Step)> {
+    fn run_register_workload(mut self) -> Vec<(usize, Step)> {
         let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
         while let Some(key) = self.next_key() {
             let (path, value) = (format!("registers/{key}?"), self.rng.bits());
@@ -162,7 +162,7 @@ impl<'a> Client<'a> {
             let body = if method == "PUT" { value.to_string() } else { String::new() };
             let exchange = self.request(method, &path, header, &body);
             let (if_applied, left) =
-                (expected.map_or(Found::Whatever, Found::This), body.parse().ok());
+                (expected.map_or(Observation::Any, Observation::Exactly), body.parse().ok());
             let (found, left) = match &exchange.answer {
                 None if exchange.may_be_applied() && method != "GET" => (if_applied, Some(left)),
                 None => continue,
@@ -170,17 +170,20 @@ impl<'a> Client<'a> {
                     200 => {
                         let read = text(&answer.body).parse().unwrap();
                         last_read = Some((key, read, answer.header("etag").to_owned()));
-                        (Found::This(Some(read)), None)
+                        (Observation::Exactly(Some(read)), None)
                     }
-                    404 => (Found::This(None), None),
+                    404 => (Observation::Exactly(None), None),
                     204 => (if_applied, Some(left)),
-                    412 => (Found::Not(expected.unwrap()), None),
+                    412 => (Observation::Not(expected.unwrap()), None),
                     _ => panic!("unexpected response: {}", text(&answer.body)),
                 },
             };
             let asked = exchange.sent.as_nanos() as u64;
             let answered = exchange.answer.map(|_| exchange.answered.as_nanos() as u64);
-            steps.push((key, Step { asked, answered, found, left }));
+            steps.push((
+                key,
+                Step { invoked_at: asked, completed_at: answered, observed: found, written: left },
+            ));
         }
         steps
     }
@@ -220,19 +223,20 @@ fn number(exchange: &Exchange) -> Option<usize> {
 
 #[test(long, needs(NETWORK))]
 fn histories_under_faults_keep_the_documented_guarantees() {
-    tests::net::within(|net| {
-        let seed = seed_of_run();
+    tests::net::with_private_network(|net| {
+        let seed = test_seed();
         let mut cluster = net.cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
         let loads = start_loads(&cluster, seed);
         let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
         let (requests, is_over) = Default::default();
-        let shared = Shared { addresses, began: Instant::now(), requests, is_over };
+        let shared = SharedState { addresses, began: Instant::now(), requests, is_over };
         let mut rng = Rng::new(seed);
         let mut client = || Client::new(&shared, rng.bits());
         let (mut observer, mut schedule) = (client(), client().rng);
         let workload = convergent::Workload::default();
         let (steps, adds, locks) = std::thread::scope(|scope| {
-            let registers = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.use_registers()));
+            let registers =
+                [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.run_register_workload()));
             let adds = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.increment_counters()));
             let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
             workload.spawn(scope, &mut client);
@@ -249,7 +253,7 @@ fn histories_under_faults_keep_the_documented_guarantees() {
         check_counters(&adds, &mut observer);
         check_locks(locks);
         for load in loads {
-            check::expect_sound(&load.stop_and_read_all(3), cluster.dir());
+            check::assert_consistent(&load.stop_and_read_all(3), cluster.dir());
         }
         wait_until_healed(&cluster);
         workload.check(&mut observer);
@@ -271,29 +275,29 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
         &["registers", "--mode", "linearizable"],
         &["locks", "--mode", "linearizable", "--ttl", &ttl],
     ] {
-        ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
+        run_ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
     }
-    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     wait_until_level_active(cluster);
     let load = |(offset, keyspace): (u64, &str)| {
-        let options = Options {
+        let options = LoadOptions {
             seed: seed + offset,
             keyspace: keyspace.into(),
             strict: keyspace != "default",
-            newest_wins: keyspace == "newest",
+            last_write_wins: keyspace == "newest",
             sessions: 4,
             per_second: Some(60),
             in_batches: true,
             // A retry in an LWW keyspace is a second write, which the checker does not model.
             tries: if keyspace == "newest" { 1 } else { 2 },
-            ..Options::default()
+            ..LoadOptions::default()
         };
         Load::start(&cluster.nodes, options)
     };
     (0..).zip(["default", "strict", "newest"]).map(load).collect()
 }
 
-fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &Shared) {
+fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &SharedState) {
     let let_clients_run = |phases: usize| {
         let enough = shared.requests.load(Ordering::Relaxed) + phases * REQUESTS_PER_PHASE;
         eventually("clients to run", || {
@@ -324,13 +328,14 @@ fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, sha
 }
 
 fn check_registers(steps: &[(usize, Step)]) {
-    let writes = steps.iter().filter(|(_, it)| it.answered.is_some() && it.left.is_some()).count();
+    let writes =
+        steps.iter().filter(|(_, it)| it.completed_at.is_some() && it.written.is_some()).count();
     eprintln!("{} register requests, {writes} acknowledged writes", steps.len());
     assert!(writes >= 20, "too few writes succeeded");
     for key in steps.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
         let of_key: Vec<Step> =
             steps.iter().filter(|it| it.0 == key).map(|it| it.1.clone()).collect();
-        if let Err(stuck) = one_order(&of_key) {
+        if let Err(stuck) = check_linearizable(&of_key) {
             panic!("register {key} is not linearizable at {stuck:#?}\nhistory: {of_key:?}");
         }
     }
@@ -339,7 +344,10 @@ fn check_registers(steps: &[(usize, Step)]) {
 /// Checks that every acknowledged increment returned a distinct sum, that sums follow real-time
 /// order, and that the total counts each increment at most once.
 fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
-    assert!(adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20, "too few increments succeeded");
+    assert!(
+        adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20,
+        "too few increments succeeded"
+    );
     for key in adds.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
         let of_key = || adds.iter().filter(|it| it.0 == key).map(|(_, add)| add);
         let mut acknowledged: Vec<_> = of_key().filter_map(|it| Some((number(it)?, it))).collect();

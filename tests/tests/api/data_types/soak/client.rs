@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tests::http::ask;
+use tests::http::send_request;
 use tests::random_bytes;
 
 /// The pause before each request. It only limits the load and is not used for synchronization.
@@ -63,7 +63,7 @@ impl Client {
         let id = proto::format::hex(&random_bytes(16));
         let headers = [headers, &[("kvd-request-id", &id)]].concat();
         let (path, sent_ms) = (format!("/v1/kv/{path}"), now_ms());
-        let answer = ask(&self.address, (method, &path), &headers, body.as_bytes());
+        let answer = send_request(&self.address, (method, &path), &headers, body.as_bytes());
         let answered_ms = now_ms();
         *self.statuses.lock().unwrap().entry(answer.status).or_default() += 1;
 

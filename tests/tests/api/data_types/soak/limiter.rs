@@ -10,56 +10,59 @@ const WINDOW_MS: u64 = 1000;
 
 /// How long an increment with an unknown outcome can affect results: its deadline, plus its own
 /// window and the window that it merges with.
-const DOUBT_MS: u64 = 2000 + 2 * WINDOW_MS;
+const INDETERMINATE_WINDOW_MS: u64 = 2000 + 2 * WINDOW_MS;
 
 /// The maximum delay of the end of a linearizable window: for each of the key's replicas, N + 2
 /// seconds after its restart plus a new TTL.
 const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 
 /// An increment, followed by the get that tells the limiter when the window ends.
-pub(super) struct Call {
+pub(super) struct LimiterCall {
     add: Exchange,
     get: Exchange,
 }
 
-pub(super) fn run(client: &Client, keyspace: &str) -> Vec<Call> {
+pub(super) fn run(client: &Client, keyspace: &str) -> Vec<LimiterCall> {
     let mut calls = Vec::new();
     while !client.is_over() {
         let add = client.send(("POST", &format!("{keyspace}/user?add=1")), &[ttl(WINDOW)], "");
-        calls.push(Call { add, get: client.send(("GET", &format!("{keyspace}/user")), &[], "") });
+        calls.push(LimiterCall {
+            add,
+            get: client.send(("GET", &format!("{keyspace}/user")), &[], ""),
+        });
     }
     calls
 }
 
 /// An increment that may have been applied at any time in an interval.
-struct Add {
+struct Increment {
     from_ms: u64,
     to_ms: u64,
     is_acknowledged: bool,
 }
 
 /// The increments of all clients, sorted by the time they were sent.
-struct Adds {
-    sorted: Vec<Add>,
+struct IncrementLog {
+    sorted: Vec<Increment>,
     longest_ms: u64,
 }
 
-impl Adds {
-    fn of(clients: &[Vec<Call>]) -> Self {
+impl IncrementLog {
+    fn from_calls(clients: &[Vec<LimiterCall>]) -> Self {
         let adds = clients.iter().flatten().map(|call| &call.add);
-        let add = |add: &Exchange| Add {
+        let add = |add: &Exchange| Increment {
             from_ms: add.sent_ms,
-            to_ms: add.answered_ms + if add.is_in_doubt { DOUBT_MS } else { 0 },
+            to_ms: add.answered_ms + if add.is_in_doubt { INDETERMINATE_WINDOW_MS } else { 0 },
             is_acknowledged: add.reply.is_some(),
         };
-        let mut sorted: Vec<Add> =
+        let mut sorted: Vec<Increment> =
             adds.filter(|add| add.reply.is_some() || add.is_in_doubt).map(add).collect();
         sorted.sort_by_key(|add| add.from_ms);
         let longest_ms = sorted.iter().map(|add| add.to_ms - add.from_ms).max().unwrap();
         Self { sorted, longest_ms }
     }
 
-    fn overlapping(&self, times_ms: RangeInclusive<u64>) -> impl Iterator<Item = &Add> {
+    fn overlapping(&self, times_ms: RangeInclusive<u64>) -> impl Iterator<Item = &Increment> {
         let (from_ms, to_ms) = times_ms.into_inner();
         let first = self.sorted.partition_point(|add| add.from_ms + self.longest_ms < from_ms);
         let sent = self.sorted[first..].iter().take_while(move |add| add.from_ms <= to_ms);
@@ -69,7 +72,7 @@ impl Adds {
     /// Returns the highest possible sum at `now_ms` of a window that started no earlier than
     /// `start_ms`. The increment that started it may have missed concurrent increments, whose
     /// window then merged with its own.
-    fn at_most(&self, start_ms: u64, now_ms: u64) -> i64 {
+    fn max_sum(&self, start_ms: u64, now_ms: u64) -> i64 {
         let creators = self.overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
         self.overlapping(first_ms..=now_ms).count() as i64
@@ -77,26 +80,26 @@ impl Adds {
 
     /// Returns the lowest possible sum at `now_ms` of the window that started at `start_ms`, or
     /// `None` if no increment can have started it.
-    fn at_least(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
+    fn min_sum(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
         let created_ms = self.overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
-        let is_inside = |add: &&Add| add.from_ms > created_ms && add.to_ms < now_ms;
+        let is_inside = |add: &&Increment| add.from_ms > created_ms && add.to_ms < now_ms;
         let inside = self.overlapping(created_ms..=now_ms).filter(is_inside);
         Some(1 + inside.filter(|add| add.is_acknowledged).count() as i64)
     }
 }
 
 /// Checks every sum and expiry time, and returns a summary.
-pub(super) fn check(clients: &[Vec<Call>], is_linearizable: bool) -> String {
-    let adds = Adds::of(clients);
+pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> String {
+    let adds = IncrementLog::from_calls(clients);
     let delay_ms = if is_linearizable { EXPIRY_DELAY_MS } else { 0 };
     let (mut ends, mut exact, mut reads) = (BTreeSet::new(), 0, 0);
     for calls in clients {
         // The end of the last window that this client read, and the last sum that it saw there.
         let (mut end_ms, mut seen) = (0, 0);
-        for Call { add, get } in calls {
+        for LimiterCall { add, get } in calls {
             if let Some(reply) = &add.reply {
                 let least = if add.answered_ms < end_ms { seen + 1 } else { 1 };
-                let most = adds.at_most(add.sent_ms - WINDOW_MS - delay_ms, add.answered_ms);
+                let most = adds.max_sum(add.sent_ms - WINDOW_MS - delay_ms, add.answered_ms);
                 seen = reply.sum();
                 assert!(
                     (least..=most).contains(&seen),
@@ -111,10 +114,10 @@ pub(super) fn check(clients: &[Vec<Call>], is_linearizable: bool) -> String {
             let floor = if get.answered_ms < end_ms { seen } else { 1 };
             (end_ms, seen) = (reply.expiry_ms().unwrap(), reply.sum());
             assert!(end_ms + delay_ms >= get.sent_ms, "the window should have ended: {get:?}");
-            let least = adds.at_least(end_ms - WINDOW_MS, get.sent_ms);
+            let least = adds.min_sum(end_ms - WINDOW_MS, get.sent_ms);
             let least = least.unwrap_or_else(|| panic!("no add started this window: {get:?}"));
             let (least, most) =
-                (least.max(floor), adds.at_most(end_ms - WINDOW_MS, get.answered_ms));
+                (least.max(floor), adds.max_sum(end_ms - WINDOW_MS, get.answered_ms));
             assert!((least..=most).contains(&seen), "{seen} is not in {least}..={most}: {get:?}");
             ends.insert(end_ms);
             reads += 1;

@@ -7,11 +7,11 @@ mod client;
 mod limiter;
 mod sessions;
 
-use super::fixture::{create, now_ms, start};
+use super::fixture::{create_keyspace, now_ms, start};
 use super::nginx::{NGINX, Nginx};
 use client::Client;
 use std::time::Duration;
-use tests::rng::{Rng, seed_of_run};
+use tests::rng::{Rng, test_seed};
 use tests::topology::wait_until_healed;
 
 const SESSION_KEYSPACES: [(&str, &str); 3] = [
@@ -32,11 +32,11 @@ fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
     let mut cluster = start(5);
     let nginx = Nginx::start(&cluster);
     for (name, flags) in SESSION_KEYSPACES.iter().chain(&LIMITER_KEYSPACES) {
-        create(&cluster, name, flags);
+        create_keyspace(&cluster, name, flags);
     }
     let seconds = tests::size(15, 600);
     let client = &Client::new(&nginx.address, now_ms() + seconds * 1000);
-    let (mut rng, mut kills) = (Rng::new(seed_of_run()), 0);
+    let (mut rng, mut kills) = (Rng::new(test_seed()), 0);
     let (stores, limiters) = std::thread::scope(|scope| {
         let stores = SESSION_KEYSPACES.map(|(keyspace, _)| {
             let rng = Rng::new(rng.bits());

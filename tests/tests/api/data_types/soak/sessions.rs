@@ -11,7 +11,7 @@ const TTL_MS: u64 = 1500;
 
 /// The activity of one session store client in its keyspace.
 #[derive(Default)]
-pub(super) struct Store {
+pub(super) struct SessionStore {
     sessions: usize,
     touches: usize,
     /// The number of reads that found a session only because it had been touched.
@@ -33,11 +33,11 @@ struct Session {
     /// The latest expiry time that the value could have without a touch.
     untouched_expiry_ms: u64,
     /// The earliest expiry time set by an indeterminate touch, which may still take effect.
-    doubtful_expiry_ms: Option<u64>,
+    indeterminate_expiry_ms: Option<u64>,
 }
 
-pub(super) fn run(client: &Client, keyspace: &str, mut rng: Rng) -> Store {
-    let mut store = Store::default();
+pub(super) fn run(client: &Client, keyspace: &str, mut rng: Rng) -> SessionStore {
+    let mut store = SessionStore::default();
     while !client.is_over() {
         store.sessions += 1;
         store.run_session(client, keyspace, &mut rng);
@@ -46,14 +46,17 @@ pub(super) fn run(client: &Client, keyspace: &str, mut rng: Rng) -> Store {
             let path = format!("{keyspace}/{name}");
             for (method, headers) in [("PATCH", &[ttl(TTL)][..]), ("GET", &[])] {
                 let late = client.send((method, &path), headers, "");
-                assert!(matches!(late.status(), None | Some(404)), "{path} was resurrected: {late:?}");
+                assert!(
+                    matches!(late.status(), None | Some(404)),
+                    "{path} was resurrected: {late:?}"
+                );
             }
         }
     }
     store
 }
 
-impl Store {
+impl SessionStore {
     fn run_session(&mut self, client: &Client, keyspace: &str, rng: &mut Rng) {
         let name = format!("session-{}", self.sessions);
         let path = format!("{keyspace}/{name}");
@@ -62,7 +65,7 @@ impl Store {
             client.send(("PUT", &path), &[ttl(TTL), ("kvd-context", context)], value)
         };
         let sign_in = put("0", "kvc1.");
-        let Some(mut session) = Session::written(&path, "0", &sign_in) else {
+        let Some(mut session) = Session::from_put(&path, "0", &sign_in) else {
             self.abandoned += 1;
             return;
         };
@@ -77,11 +80,11 @@ impl Store {
                     return;
                 }
                 let earliest_ms = *session.expiry_ms.start();
-                session = Session::written(&path, &value, &update).unwrap();
-                session.note_racing_touch(&touched, earliest_ms);
+                session = Session::from_put(&path, &value, &update).unwrap();
+                session.record_racing_touch(&touched, earliest_ms);
             } else {
                 let (one, other) = race(touch, touch);
-                self.touches += session.note_touches(&[one, other]);
+                self.touches += session.record_touches(&[one, other]);
             }
             if !self.read(client, &mut session) {
                 return;
@@ -142,7 +145,7 @@ impl Store {
 impl Session {
     /// Returns the session's state after a put, or `None` if the outcome is unknown or the put may
     /// have been stored twice.
-    fn written(path: &str, value: &str, put: &Exchange) -> Option<Self> {
+    fn from_put(path: &str, value: &str, put: &Exchange) -> Option<Self> {
         let reply = put.reply.as_ref().filter(|_| !put.is_in_doubt)?;
         assert_eq!(reply.status(), 204, "{path}: {put:?}");
         Some(Self {
@@ -151,16 +154,16 @@ impl Session {
             context: reply.context().1.into(),
             expiry_ms: put.sent_ms + TTL_MS..=put.answered_ms + TTL_MS,
             untouched_expiry_ms: put.answered_ms + TTL_MS,
-            doubtful_expiry_ms: None,
+            indeterminate_expiry_ms: None,
         })
     }
 
     /// Accounts for concurrent touches, of which any may win. Returns how many were acknowledged.
-    fn note_touches(&mut self, touches: &[Exchange]) -> usize {
+    fn record_touches(&mut self, touches: &[Exchange]) -> usize {
         let acknowledged = || touches.iter().filter(|touch| touch.status() == Some(204));
         touches.iter().for_each(|touch| self.check_touch(touch, *self.expiry_ms.start()));
         if let Some(first_ms) = acknowledged().map(|touch| touch.sent_ms + TTL_MS).min() {
-            let earliest_ms = first_ms.min(self.doubtful_expiry_ms.unwrap_or(u64::MAX));
+            let earliest_ms = first_ms.min(self.indeterminate_expiry_ms.unwrap_or(u64::MAX));
             self.expiry_ms = earliest_ms..=*self.expiry_ms.end();
         }
         touches.iter().for_each(|touch| self.widen(touch));
@@ -168,7 +171,7 @@ impl Session {
     }
 
     /// Accounts for a touch that applied either to this value or to the one that it replaced.
-    fn note_racing_touch(&mut self, touch: &Exchange, replaced_expiry_ms: u64) {
+    fn record_racing_touch(&mut self, touch: &Exchange, replaced_expiry_ms: u64) {
         self.check_touch(touch, replaced_expiry_ms);
         self.widen(touch);
     }
@@ -186,7 +189,7 @@ impl Session {
     fn widen(&mut self, touch: &Exchange) {
         let (earliest_ms, mut latest_ms) = (touch.sent_ms + TTL_MS, touch.answered_ms + TTL_MS);
         if touch.is_in_doubt {
-            self.doubtful_expiry_ms.get_or_insert(earliest_ms);
+            self.indeterminate_expiry_ms.get_or_insert(earliest_ms);
             latest_ms = u64::MAX;
         } else if touch.status() != Some(204) {
             return;

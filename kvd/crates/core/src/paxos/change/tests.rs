@@ -8,30 +8,30 @@ use proptest::prelude::*;
 
 /// A register and the proposer that changes it.
 #[derive(Clone)]
-struct Key {
+struct TestRegister {
     register: Register,
     proposer: Proposer,
 }
 
-impl Key {
+impl TestRegister {
     fn new(keeps_history: bool) -> Self {
         let proposer = Proposer { keeps_history, ..Proposer::default() };
         Self { register: Register::default(), proposer }
     }
 
     /// Applies a request and round-trips the new state through its encoding.
-    fn apply(&mut self, change: &Change) -> Done {
+    fn apply(&mut self, change: &Change) -> Outcome {
         self.proposer.ballot = Ballot { time: self.proposer.ballot.time + 1, tag: 1 };
-        let applied = change.apply_after(&self.proposer, &self.register, |_| 0);
+        let applied = change.apply(&self.proposer, &self.register, |_| 0);
         let stored = Object::decode(applied.register.object().encode().into()).unwrap();
         assert_eq!(&stored, applied.register.object());
-        self.register = Register::of(stored);
-        applied.done
+        self.register = Register::from_object(stored);
+        applied.outcome
     }
 
-    fn sum(&mut self, change: &Change) -> Result<i64, Done> {
+    fn sum(&mut self, change: &Change) -> Result<i64, Outcome> {
         match self.apply(change) {
-            Done::Added(_, sum) => Ok(sum),
+            Outcome::Added(_, sum) => Ok(sum),
             other => Err(other),
         }
     }
@@ -42,15 +42,15 @@ fn id(client: u64, sequence: u64) -> RequestId {
 }
 
 fn add(request: RequestId) -> Change {
-    let what = What::More { by: 1, ends_ms: None };
-    Change { request, attempt: Attempt::First, condition: Condition::None, what }
+    let operation = Operation::Increment { delta: 1, ends_ms: None };
+    Change { request, attempt: Attempt::First, condition: Condition::None, operation }
 }
 
 fn write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
     let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
     let value = value.map(|text| Value::Plain(text.into()));
-    let record = Record { value, request, checksum, rank: None, ends_ms: None };
-    Change { request, attempt: Attempt::First, condition, what: What::This(record) }
+    let record = Record { value, request, checksum, rank: None, expires_at_ms: None };
+    Change { request, attempt: Attempt::First, condition, operation: Operation::Write(record) }
 }
 
 fn retry(change: &Change) -> Change {
@@ -60,12 +60,12 @@ fn retry(change: &Change) -> Change {
 #[test]
 fn one_busy_client_does_not_evict_the_others() {
     for keeps_history in [false, true] {
-        let mut key = Key::new(keeps_history);
+        let mut key = TestRegister::new(keeps_history);
         let first = write(id(1, 1), Some("0"), Condition::None);
         key.apply(&first);
         (1..=1000).for_each(|sequence| _ = key.apply(&add(id(2 + sequence % 7, sequence))));
-        assert_eq!(key.apply(&retry(&first)), Done::Written(SUPERSEDED));
-        assert_eq!(key.apply(&add(id(2, 7))), Done::Fenced);
+        assert_eq!(key.apply(&retry(&first)), Outcome::Written(SUPERSEDED));
+        assert_eq!(key.apply(&add(id(2, 7))), Outcome::Fenced);
         assert_eq!(key.sum(&retry(&add(id(2, 1001)))), Ok(1001));
     }
 }
@@ -73,11 +73,11 @@ fn one_busy_client_does_not_evict_the_others() {
 #[test]
 fn the_most_recent_random_ids_are_recorded() {
     let random = |n: u128| RequestId(n.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645));
-    let mut key = Key::new(true);
+    let mut key = TestRegister::new(true);
     (1..=1000).for_each(|n| _ = key.apply(&add(random(n))));
     for n in 1..=1000 {
         let is_recorded = n > 1000 - WRITES_MAX as u128;
-        let expected = if is_recorded { Ok(n as i64) } else { Err(Done::Forgotten) };
+        let expected = if is_recorded { Ok(n as i64) } else { Err(Outcome::Evicted) };
         assert_eq!(key.sum(&retry(&add(random(n)))), expected);
     }
 }
@@ -85,59 +85,67 @@ fn the_most_recent_random_ids_are_recorded() {
 #[test]
 fn the_context_of_a_superseded_retry_matches_nothing() {
     for keeps_history in [false, true] {
-        let mut key = Key::new(keeps_history);
+        let mut key = TestRegister::new(keeps_history);
         let first = write(id(0, 1), Some("a"), Condition::None);
-        let done = key.apply(&first);
-        assert_eq!(key.apply(&retry(&first)), done);
+        let outcome = key.apply(&first);
+        assert_eq!(key.apply(&retry(&first)), outcome);
         key.apply(&write(id(2, 1), Some("b"), Condition::None));
-        assert_eq!(key.apply(&retry(&first)), Done::Written(SUPERSEDED));
-        let stale = write(id(3, 1), Some("c"), Condition::Unchanged(Clock::of_dots([SUPERSEDED])));
-        assert_eq!(key.apply(&stale), Done::Otherwise);
-        assert_eq!(Key::new(keeps_history).apply(&stale), Done::Otherwise);
+        assert_eq!(key.apply(&retry(&first)), Outcome::Written(SUPERSEDED));
+        let stale =
+            write(id(3, 1), Some("c"), Condition::Unchanged(Clock::from_dots([SUPERSEDED])));
+        assert_eq!(key.apply(&stale), Outcome::ConditionFailed);
+        assert_eq!(TestRegister::new(keeps_history).apply(&stale), Outcome::ConditionFailed);
     }
 }
 
 #[test]
 fn uuid_v7_ids_from_one_millisecond_are_distinct_requests() {
     let uuid = |random: u64| id(0x0190_0000_0000_7abc, 1 << 63 | random);
-    let mut key = Key::new(true);
+    let mut key = TestRegister::new(true);
     assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Ok(2)));
-    let mut key = Key::new(false);
-    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Err(Done::Fenced)));
+    let mut key = TestRegister::new(false);
+    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Err(Outcome::Fenced)));
 }
 
 #[test]
 fn a_refusal_decided_by_a_retry_outlasts_other_traffic() {
-    let mut key = Key::new(true);
+    let mut key = TestRegister::new(true);
     let holder = write(id(1, 1), Some("holder"), Condition::Absent);
     let contender = write(id(2, 1), Some("contender"), Condition::Absent);
     let held = key.apply(&holder);
-    assert_eq!(key.apply(&retry(&contender)), Done::Otherwise);
+    assert_eq!(key.apply(&retry(&contender)), Outcome::ConditionFailed);
     for client in 10..10 + 4 * REFUSALS_MAX as u64 {
-        assert_eq!(key.apply(&write(id(client, 1), Some("x"), Condition::Absent)), Done::Otherwise);
+        assert_eq!(
+            key.apply(&write(id(client, 1), Some("x"), Condition::Absent)),
+            Outcome::ConditionFailed
+        );
     }
     assert_eq!(key.apply(&retry(&holder)), held, "refusals do not evict writes");
     key.apply(&write(id(1, 2), None, Condition::None));
-    assert_eq!(key.apply(&contender), Done::Otherwise, "the delayed first attempt should also fail");
+    assert_eq!(
+        key.apply(&contender),
+        Outcome::ConditionFailed,
+        "the delayed first attempt should also fail"
+    );
     assert!(key.register.value().is_none());
 }
 
 #[test]
 fn a_recorded_no_op_does_not_change_the_version() {
-    let mut key = Key::new(true);
+    let mut key = TestRegister::new(true);
     let unwritten = Condition::Unchanged(key.register.context());
     let delete = write(id(1, 1), None, Condition::None);
-    assert_eq!(key.apply(&delete), Done::Read);
-    assert!(matches!(key.apply(&write(id(2, 1), Some("v"), unwritten)), Done::Written(_)));
-    assert_eq!(key.apply(&delete), Done::Written(SUPERSEDED));
+    assert_eq!(key.apply(&delete), Outcome::Read);
+    assert!(matches!(key.apply(&write(id(2, 1), Some("v"), unwritten)), Outcome::Written(_)));
+    assert_eq!(key.apply(&delete), Outcome::Written(SUPERSEDED));
     assert!(key.register.value().is_some());
 }
 
 #[test]
 fn a_retry_is_unknown_if_its_history_may_have_been_collected() {
-    let mut key = Key::new(true);
+    let mut key = TestRegister::new(true);
     (key.proposer.now_ms, key.proposer.collected) = (RETRY_WINDOW_MS, Counter::at_ms(5).0);
-    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten));
+    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Outcome::Evicted));
     assert_eq!(key.sum(&add(id(2, 1))), Ok(1));
     key.proposer.now_ms += 5;
     assert_eq!(key.sum(&retry(&add(id(3, 1)))), Ok(2));
@@ -145,31 +153,35 @@ fn a_retry_is_unknown_if_its_history_may_have_been_collected() {
 
 #[test]
 fn a_retry_across_the_upgrade_is_not_applied_again() {
-    let mut key = Key::new(false);
+    let mut key = TestRegister::new(false);
     assert_eq!((key.sum(&add(id(1, 1))), key.sum(&add(id(2, 1)))), (Ok(1), Ok(2)));
     key.proposer.keeps_history = true;
     assert_eq!(key.sum(&retry(&add(id(2, 1)))), Ok(2));
     assert_eq!(key.sum(&add(id(3, 1))), Ok(3));
-    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten), "the client table should not record the sum");
+    assert_eq!(
+        key.sum(&retry(&add(id(1, 1)))),
+        Err(Outcome::Evicted),
+        "the client table should not record the sum"
+    );
     key.proposer.keeps_history = false; // a node that has not yet learned of the activation
     assert_eq!((key.sum(&add(id(4, 1))), key.sum(&add(id(3, 1)))), (Ok(4), Ok(3)));
 }
 
 #[test]
-fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
+fn second_round_is_unknown_only_if_first_may_have_been_evicted() {
     for keeps_history in [false, true] {
-        let mut before = Key::new(keeps_history);
+        let mut before = TestRegister::new(keeps_history);
         (1..100).for_each(|client| _ = before.apply(&add(id(client, 0))));
         // Cover both cases: the first round was decided, and it was not.
         for first in [100, 101] {
             for others in 0..2 * WRITES_MAX as u64 {
                 let mut key = before.clone();
                 (first..101 + others).for_each(|client| _ = key.apply(&add(id(client, 0))));
-                key.proposer.sent = Some(Sent { after: before.register.last_request() });
+                key.proposer.sent = Some(PriorProposal { after: before.register.last_request() });
                 match key.apply(&add(id(100, 0))) {
-                    Done::Forgotten if first == 100 && !keeps_history => assert!(others > 0),
-                    Done::Forgotten => assert!(others >= WRITES_MAX as u64),
-                    _ => assert_eq!(number(&key.register), Some(100 + others as i64)),
+                    Outcome::Evicted if first == 100 && !keeps_history => assert!(others > 0),
+                    Outcome::Evicted => assert!(others >= WRITES_MAX as u64),
+                    _ => assert_eq!(integer_value(&key.register), Some(100 + others as i64)),
                 }
             }
         }
@@ -177,26 +189,33 @@ fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
 }
 
 fn add_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
-    Change { what: What::More { by: 1, ends_ms: Some(end_after(ttl_ms)) }, ..add(request) }
+    Change {
+        operation: Operation::Increment { delta: 1, ends_ms: Some(encode_ttl(ttl_ms)) },
+        ..add(request)
+    }
 }
 
 fn put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
     let mut put = write(request, Some("100"), Condition::None);
-    if let What::This(record) = &mut put.what {
-        record.ends_ms = Some(end_after(ttl_ms));
+    if let Operation::Write(record) = &mut put.operation {
+        record.expires_at_ms = Some(encode_ttl(ttl_ms));
     }
     put
 }
 
 fn expire(request: RequestId, origin: Dot) -> Change {
-    let tombstone = Record { value: None, request, checksum: 0, rank: None, ends_ms: None };
-    Change { what: What::Expire(tombstone), condition: Condition::Leased(origin), ..add(request) }
+    let tombstone = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: None };
+    Change {
+        operation: Operation::Expire(tombstone),
+        condition: Condition::Leased(origin),
+        ..add(request)
+    }
 }
 
 #[test]
 fn an_add_restarts_the_ttl_only_below_level_4() {
-    let mut key = Key::new(true);
-    let expiry_after_add = |key: &mut Key, now_ms| {
+    let mut key = TestRegister::new(true);
+    let expiry_after_add = |key: &mut TestRegister, now_ms| {
         key.proposer.now_ms = now_ms;
         key.apply(&add_with_ttl(id(1, now_ms), 1000));
         key.register.lease().unwrap().expires_at_ms()
@@ -214,7 +233,7 @@ fn an_add_restarts_the_ttl_only_below_level_4() {
 fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
     let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
     proptest!(|(steps in prop::collection::vec(step, 1..60))| {
-        let mut key = Key::new(true);
+        let mut key = TestRegister::new(true);
         key.proposer.keeps_ttl_origin = true;
         let (mut leases, mut adds) = (Vec::<Lease>::new(), Vec::new());
         // The model holds the counter's value and the index of its lease.
@@ -258,10 +277,10 @@ fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
             }
             let lease = model.and_then(|(_, lease)| lease);
             if lease == Some(leases.len()) {
-                leases.push(Lease { origin: key.register.name().unwrap(), ttl_ms });
+                leases.push(Lease { origin: key.register.version().unwrap(), ttl_ms });
             }
             prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
-            let stored = key.register.value().and_then(object::number);
+            let stored = key.register.value().and_then(object::parse_integer);
             prop_assert_eq!(stored, model.map(|(sum, _)| sum));
         }
     });

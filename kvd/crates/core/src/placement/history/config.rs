@@ -1,6 +1,6 @@
 //! The replica configs of one partition, and the transition steps that nodes must perform for them.
 
-use super::{Bits, History, Mark, Marks, Parts};
+use super::{BitSet, History, PartitionSet, TransitionMark, TransitionMarks};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use proto_base::token::Token;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// The replica set, R and W of one partition of a keyspace, together with the progress of its
 /// transition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Config {
+pub struct ReplicaConfig {
     /// The layout that introduced this config, which also identifies it.
     pub origin: LayoutId,
     /// The replicas, in the order of the layout's table row.
@@ -26,19 +26,19 @@ pub struct Config {
     /// The replicas that were removed as dead.
     pub lost: Vec<Uid>,
     /// Whether reads may use this config.
-    pub flipped: bool,
+    pub is_readable: bool,
     /// Whether requests may ignore this config, because too few of its replicas still serve reads.
-    pub certified: bool,
+    pub is_retired: bool,
     /// Whether this config has no predecessor.
     initial: bool,
     /// Whether this config belongs to a settled layout, in which case all its replicas are
     /// complete.
     settled: bool,
     /// The configs that precede this one, as a bit set of their positions.
-    below: Bits,
+    predecessors: BitSet,
 }
 
-impl Config {
+impl ReplicaConfig {
     /// Returns the replication factor, N.
     pub fn n(&self) -> u8 {
         self.members.len() as u8
@@ -46,8 +46,8 @@ impl Config {
 
     /// Returns the number of acknowledgements that a write needs in this config: `requested`,
     /// capped at the number of replicas that are not lost.
-    pub fn write_quorum(&self, asked: u8) -> u8 {
-        asked.min((self.members.len() - self.lost.len()) as u8)
+    pub fn write_quorum(&self, requested: u8) -> u8 {
+        requested.min((self.members.len() - self.lost.len()) as u8)
     }
 
     /// Returns whether this config has no predecessor.
@@ -56,19 +56,19 @@ impl Config {
     }
 
     /// Returns whether this config precedes `other`. Both must be elements of `all`.
-    pub fn is_below(&self, other: &Self, all: &[Self]) -> bool {
+    pub fn precedes(&self, other: &Self, all: &[Self]) -> bool {
         let at = all.iter().position(|config| config.origin == self.origin);
-        at.is_some_and(|at| other.below >> at & 1 == 1)
+        at.is_some_and(|at| other.predecessors >> at & 1 == 1)
     }
 
     /// Returns the replicas that still serve reads under this config.
-    pub fn readable(&self) -> impl Iterator<Item = Uid> {
+    pub fn readable_members(&self) -> impl Iterator<Item = Uid> {
         let off = |uid: &Uid| self.closed.contains(uid) || self.lost.contains(uid);
         self.members.iter().copied().filter(move |uid| !off(uid))
     }
 
     /// Returns whether the replica holds all writes made under earlier configs.
-    pub fn has_all(&self, uid: Uid) -> bool {
+    pub fn has_complete_copy(&self, uid: Uid) -> bool {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
@@ -82,18 +82,18 @@ impl Config {
 
     /// Returns N - W + 1, the number of replicas to synchronize with in order to obtain every write
     /// that W replicas acknowledged.
-    fn whole_quorum(&self) -> usize {
+    fn full_sync_quorum(&self) -> usize {
         (self.members.len() + 1).saturating_sub(self.w.into())
     }
 
     /// Returns N - W + 1, capped at the number of replicas that are not lost.
     fn sync_quorum(&self) -> usize {
-        self.whole_quorum().min(self.members.len() - self.lost.len())
+        self.full_sync_quorum().min(self.members.len() - self.lost.len())
     }
 }
 
 /// A keyspace and one of its 2^[`History::partition_bits`] partitions.
-pub type Part = (KeyspaceId, u32);
+pub type KeyspacePartition = (KeyspaceId, u32);
 
 /// The result of checking a coordinator's view of a partition against this node's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,7 +119,7 @@ pub struct SyncTask {
     /// The origin of the config that this task is for.
     pub origin: LayoutId,
     /// The origin of the config to synchronize from.
-    pub under: LayoutId,
+    pub source_layout: LayoutId,
     /// The replicas of the source config, possibly including this node. The node synchronizes with
     /// all of them that are alive.
     pub candidates: Vec<Uid>,
@@ -128,7 +128,7 @@ pub struct SyncTask {
     pub needed: usize,
     /// Additional configs to synchronize from. A keyspace created on both sides of a network
     /// partition starts with two replica sets, and each has writes that the other lacks.
-    pub also: Vec<Source>,
+    pub extra_sources: Vec<SyncSource>,
     /// Whether the node held no data for the partition, in which case a bulk transfer is faster
     /// than anti-entropy.
     pub is_new: bool,
@@ -136,33 +136,33 @@ pub struct SyncTask {
 
 /// A config that a replica must synchronize from.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Source {
+pub struct SyncSource {
     /// The layout that introduced the config.
-    pub under: LayoutId,
+    pub source_layout: LayoutId,
     /// The replicas to synchronize with, possibly including this node.
     pub candidates: Vec<Uid>,
     /// The minimum number of candidates to synchronize with, counting this node.
     pub needed: usize,
 }
 
-impl Source {
-    fn of(config: &Config) -> Self {
-        let (candidates, needed) = (config.readable().collect(), config.sync_quorum());
-        Self { under: config.origin, candidates, needed }
+impl SyncSource {
+    fn from_config(config: &ReplicaConfig) -> Self {
+        let (candidates, needed) = (config.readable_members().collect(), config.sync_quorum());
+        Self { source_layout: config.origin, candidates, needed }
     }
 }
 
 impl History {
     /// Returns every config that the active layouts define for a token of a keyspace, oldest first.
     /// The last one belongs to the newest layout, if that layout has the keyspace.
-    pub fn configs(&self, keyspace: KeyspaceId, token: Token) -> Vec<Config> {
+    pub fn configs(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReplicaConfig> {
         self.configs_by_layout(keyspace, token).0
     }
 
     /// Returns the configs of `partition`, which is one of 2^[`History::partition_bits`]
     /// partitions. See [`History::configs`].
-    pub fn configs_of(&self, keyspace: KeyspaceId, partition: u32) -> Vec<Config> {
-        self.configs(keyspace, Token::range(partition, self.bits()).0)
+    pub fn partition_configs(&self, keyspace: KeyspaceId, partition: u32) -> Vec<ReplicaConfig> {
+        self.configs(keyspace, Token::range(partition, self.partition_bits()).0)
     }
 
     /// Returns the configs of a token and, for each layout, the index of its config.
@@ -170,23 +170,23 @@ impl History {
         &self,
         keyspace: KeyspaceId,
         token: Token,
-    ) -> (Vec<Config>, Vec<Option<usize>>) {
-        if let Some(mut config) = self.only_config(keyspace, token) {
+    ) -> (Vec<ReplicaConfig>, Vec<Option<usize>>) {
+        if let Some(mut config) = self.single_config(keyspace, token) {
             config.lost = config.members.iter().copied().filter(|it| self.is_lost(*it)).collect();
             return (vec![config], vec![Some(0); self.layouts.len()]);
         }
         let (configs, of_layout) = self.lineage(keyspace, token);
-        let configs = self.judged(configs, &of_layout, keyspace, token);
+        let configs = self.apply_marks(configs, &of_layout, keyspace, token);
         (configs, of_layout)
     }
 
     /// Returns the single config of a partition on which all layouts agree, or `None` if they
     /// differ. This is a fast path, because most partitions are not in transition.
-    fn only_config(&self, keyspace: KeyspaceId, token: Token) -> Option<Config> {
+    fn single_config(&self, keyspace: KeyspaceId, token: Token) -> Option<ReplicaConfig> {
         let (first, others) = self.layouts.split_first()?;
         let policy = first.keyspace_by_id(keyspace)?;
         let slots = first.row(policy.n, first.partition_of(token));
-        let is_kept = |(layout, below): (&Arc<Layout>, &Bits)| {
+        let is_kept = |(layout, below): (&Arc<Layout>, &BitSet)| {
             let theirs = layout.keyspace_by_id(keyspace);
             let same = |it: &Keyspace| (it.n, it.r, it.w) == (policy.n, policy.r, policy.w);
             below & 1 == 1 && theirs.is_some_and(same) && {
@@ -194,49 +194,53 @@ impl History {
                 uids(first, slots).all(|uid| uids(layout, theirs).any(|it| it == uid))
             }
         };
-        let all_keep_it = others.iter().zip(&self.below[1..]).all(is_kept);
-        all_keep_it.then(|| Config::new(first, policy, slots, 0))
+        let all_keep_it = others.iter().zip(&self.predecessors[1..]).all(is_kept);
+        all_keep_it.then(|| ReplicaConfig::new(first, policy, slots, 0))
     }
 
     /// Computes the configs and the index of each layout's config, without the nodes' progress.
-    fn lineage(&self, keyspace: KeyspaceId, token: Token) -> (Vec<Config>, Vec<Option<usize>>) {
-        let mut configs: Vec<Config> = Vec::with_capacity(1);
+    fn lineage(
+        &self,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> (Vec<ReplicaConfig>, Vec<Option<usize>>) {
+        let mut configs: Vec<ReplicaConfig> = Vec::with_capacity(1);
         let mut of_layout: Vec<Option<usize>> = Vec::with_capacity(self.layouts.len());
         for (at, layout) in self.layouts.iter().enumerate() {
             let Some(policy) = layout.keyspace_by_id(keyspace) else {
                 of_layout.push(None);
                 continue;
             };
-            let lower = (0..at).filter(|one| self.below[at] >> one & 1 == 1);
+            let lower = (0..at).filter(|one| self.predecessors[at] >> one & 1 == 1);
             let all =
-                lower.filter_map(|one| of_layout[one]).fold(0, |all: Bits, one| all | 1 << one);
+                lower.filter_map(|one| of_layout[one]).fold(0, |all: BitSet, one| all | 1 << one);
             let covered = (0..configs.len()).filter(|one| all >> one & 1 == 1);
-            let covered = covered.fold(0, |covered, one| covered | configs[one].below);
+            let covered = covered.fold(0, |covered, one| covered | configs[one].predecessors);
             let newest = all & !covered;
             let only = (newest.count_ones() == 1).then(|| newest.trailing_zeros() as usize);
             let slots = layout.row(policy.n, layout.partition_of(token));
-            let kept = only.filter(|only| configs[*only].is(layout, policy, slots));
+            let kept = only.filter(|only| configs[*only].matches_layout(layout, policy, slots));
             of_layout.push(Some(kept.unwrap_or(configs.len())));
             if kept.is_none() {
-                let below = configs_below(&configs, all);
-                configs.push(Config::new(layout, policy, slots, below));
+                let below = transitive_predecessors(&configs, all);
+                configs.push(ReplicaConfig::new(layout, policy, slots, below));
             }
         }
         (configs, of_layout)
     }
 
-    fn judged(
+    fn apply_marks(
         &self,
-        mut configs: Vec<Config>,
+        mut configs: Vec<ReplicaConfig>,
         of_layout: &[Option<usize>],
         keyspace: KeyspaceId,
         token: Token,
-    ) -> Vec<Config> {
+    ) -> Vec<ReplicaConfig> {
         // Fast path: no transition is in progress.
         if self.layouts.len() == 1 && self.marks.is_empty() {
             return configs;
         }
-        let bits = self.bits();
+        let bits = self.partition_bits();
         let place = (bits, token.partition(bits));
         let settled: Vec<usize> = (0..self.layouts.len())
             .filter(|at| self.settled.contains_key(&self.layouts[*at].id()))
@@ -245,29 +249,36 @@ impl History {
         for (at, config) in configs.iter_mut().enumerate() {
             let key = (config.origin, keyspace);
             let ours = |uid: &Uid| config.members.contains(uid);
-            config.synced = self.marks.who(key, place, |mark: &Mark| &mark.synced);
-            config.closed = self.marks.who(key, place, |mark: &Mark| &mark.closed);
+            config.synced =
+                self.marks.marked_nodes(key, place, |mark: &TransitionMark| &mark.synced);
+            config.closed =
+                self.marks.marked_nodes(key, place, |mark: &TransitionMark| &mark.closed);
             config.synced.retain(ours);
             config.closed.retain(ours);
             config.lost = config.members.iter().copied().filter(|uid| self.is_lost(*uid)).collect();
             config.settled = settled.contains(&at);
-            config.flipped = config.initial || config.settled || config.has_enough_synced();
+            config.is_readable = config.initial || config.settled || config.has_enough_synced();
             let gone = |uid: &&Uid| config.closed.contains(uid) || config.lost.contains(uid);
-            config.certified = config.members.iter().filter(gone).count() >= usize::from(config.w)
+            config.is_retired = config.members.iter().filter(gone).count() >= usize::from(config.w)
                 && (!config.closed.is_empty() || config.lost.len() == config.members.len());
         }
         // Every config that precedes a settled one is retired, regardless of which marks are known.
         for above in settled {
-            let below = configs[above].below;
+            let below = configs[above].predecessors;
             for at in (0..configs.len()).filter(|at| below >> at & 1 == 1) {
-                configs[at].certified = true;
+                configs[at].is_retired = true;
             }
         }
         configs
     }
 
     /// Returns the config that `layout` uses for a token.
-    fn config_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<Config> {
+    fn config_at(
+        &self,
+        layout: LayoutId,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> Option<ReplicaConfig> {
         let at = self.position(layout)?;
         let (mut configs, of_layout) = self.configs_by_layout(keyspace, token);
         Some(configs.swap_remove(of_layout[at]?))
@@ -276,7 +287,7 @@ impl History {
     /// Returns the origin of the config that `layout` uses for a token.
     fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
         let at = self.position(layout)?;
-        if let Some(config) = self.only_config(keyspace, token) {
+        if let Some(config) = self.single_config(keyspace, token) {
             return Some(config.origin);
         }
         let (configs, of_layout) = self.lineage(keyspace, token);
@@ -290,7 +301,7 @@ impl History {
     /// Knowing a layout does not imply knowing all layouts that precede it: a merge of more changes
     /// follows a merge of fewer, which its creator may never have seen. Only the ancestors of
     /// `theirs` and the origins in `sets` are therefore treated as known.
-    pub fn covers(
+    pub fn check_write(
         &self,
         (theirs, sets): (LayoutId, &[LayoutId]),
         keyspace: KeyspaceId,
@@ -302,36 +313,38 @@ impl History {
         let Some(at) = self.position(theirs) else {
             return if self.is_past(theirs) { Coverage::Stale } else { Coverage::Ahead };
         };
-        let line = self.line(at);
-        let known = |config: &Config| {
-            let origin = self.position(config.origin).expect("the origin of a config should be an active layout");
-            line >> origin & 1 == 1 || sets.contains(&config.origin)
+        let ancestry = self.ancestry(at);
+        let known = |config: &ReplicaConfig| {
+            let origin = self
+                .position(config.origin)
+                .expect("the origin of a config should be an active layout");
+            ancestry >> origin & 1 == 1 || sets.contains(&config.origin)
         };
-        let counting = self.configs(keyspace, token);
-        let mut counting = counting.iter().filter(|config| !config.certified);
-        if counting.all(known) { Coverage::Known } else { Coverage::Stale }
+        let active = self.configs(keyspace, token);
+        let mut active = active.iter().filter(|config| !config.is_retired);
+        if active.all(known) { Coverage::Known } else { Coverage::Stale }
     }
 
     /// Returns the layout at index `at` and its ancestors, as a bit set.
-    fn line(&self, at: usize) -> Bits {
-        let (mut line, mut to_visit): (Bits, _) = (1 << at, vec![at]);
+    fn ancestry(&self, at: usize) -> BitSet {
+        let (mut ancestry, mut to_visit): (BitSet, _) = (1 << at, vec![at]);
         while let Some(at) = to_visit.pop() {
             let layout = &self.layouts[at];
             let past = self.settled.get(&layout.id()).into_iter().flat_map(|it| &it.past);
             let before = layout.parents().iter().copied().chain(past.map(|past| past.id));
             for one in before.filter_map(|id| self.position(id)) {
-                if line >> one & 1 == 0 {
-                    line |= 1 << one;
+                if ancestry >> one & 1 == 0 {
+                    ancestry |= 1 << one;
                     to_visit.push(one);
                 }
             }
         }
-        line
+        ancestry
     }
 
     /// Checks whether `me` may serve reads and anti-entropy as a replica of the config that layout
     /// `under` uses for this key.
-    pub fn may_read(
+    pub fn check_read(
         &self,
         me: Uid,
         under: LayoutId,
@@ -345,7 +358,7 @@ impl History {
             return if self.is_past(under) { Coverage::Stale } else { Coverage::Ahead };
         }
         match self.config_at(under, keyspace, token) {
-            Some(config) if config.certified || config.closed.contains(&me) => Coverage::Stale,
+            Some(config) if config.is_retired || config.closed.contains(&me) => Coverage::Stale,
             Some(_) => Coverage::Known,
             None => Coverage::Stale,
         }
@@ -354,15 +367,15 @@ impl History {
     /// Checks whether `me`, as a replica of the config that layout `under` uses for this key, may
     /// be a sync source for the config introduced by `origin`. The node must know the new config.
     /// Otherwise it could continue to acknowledge writes that the new config never receives.
-    pub fn may_compare(
+    pub fn check_sync_source(
         &self,
         me: Uid,
         (origin, under): (LayoutId, LayoutId),
         keyspace: KeyspaceId,
         token: Token,
     ) -> Coverage {
-        match self.knows(origin) {
-            true => self.may_read(me, under, keyspace, token),
+        match self.knows_layout(origin) {
+            true => self.check_read(me, under, keyspace, token),
             false => Coverage::Ahead,
         }
     }
@@ -370,23 +383,27 @@ impl History {
     // === Transition steps for a node ===
 
     /// Returns the sync tasks that `me` must perform and, as far as this node knows, can perform.
-    pub fn to_sync(&self, me: Uid) -> Vec<SyncTask> {
-        self.to_sync_of(me, self.open_parts().iter().copied())
+    pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
+        self.sync_tasks_among(me, self.partitions_in_transition().iter().copied())
     }
 
     /// Works like [`History::sync_tasks`], but considers only the given partitions.
-    pub fn to_sync_of(&self, me: Uid, parts: impl IntoIterator<Item = Part>) -> Vec<SyncTask> {
+    pub fn sync_tasks_among(
+        &self,
+        me: Uid,
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+    ) -> Vec<SyncTask> {
         let mut tasks = Vec::new();
-        self.each_open_of(parts, |keyspace, partition, configs| {
+        self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
             for (at, config) in configs.iter().enumerate() {
-                if config.certified
+                if config.is_retired
                     || !config.members.contains(&me)
                     || config.synced.contains(&me)
                     || config.initial
                 {
                     continue;
                 }
-                let place = (keyspace, partition, self.bits());
+                let place = (keyspace, partition, self.partition_bits());
                 tasks.extend(sync_task(me, place, configs, at));
             }
         });
@@ -396,10 +413,10 @@ impl History {
     /// Returns the replicas of the task's config that did not hold the partition before and are not
     /// synced yet. The flip should wait for them, so that the number of complete copies does not
     /// fall when an old replica drops its copy.
-    pub fn newcomers(&self, task: &SyncTask) -> Vec<Uid> {
+    pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
-            let readable = configs.iter().filter(|it| it.flipped && it.origin != task.origin);
+            let readable = configs.iter().filter(|it| it.is_readable && it.origin != task.origin);
             readable.into_iter().any(|config| config.members.contains(uid))
         };
         let config = configs.iter().find(|config| config.origin == task.origin);
@@ -417,8 +434,8 @@ impl History {
             // layout.
             let token = Token::range(task.partition, task.bits).0;
             let origin = self.origin_at(task.origin, task.keyspace, token);
-            if let Some(origin) = origin.filter(|origin| !self.is_simple(*origin)) {
-                next.marks.synced((origin, task.keyspace, me), task.bits, task.partition);
+            if let Some(origin) = origin.filter(|origin| !self.is_root(*origin)) {
+                next.marks.mark_synced((origin, task.keyspace, me), task.bits, task.partition);
             }
         }
         next
@@ -427,57 +444,63 @@ impl History {
     /// Returns the history after `me` has closed every superseded config and acknowledged the
     /// newest layout. Returns `None` if there is nothing to change.
     pub fn with_closed(&self, me: Uid) -> Option<Self> {
-        self.with_closed_of(me, self.open_parts().iter().copied())
+        self.with_closed_among(me, self.partitions_in_transition().iter().copied())
     }
 
     /// Works like [`History::with_closed`], but considers only the given partitions.
-    pub fn with_closed_of(&self, me: Uid, parts: impl IntoIterator<Item = Part>) -> Option<Self> {
-        let (mut next, bits, mut any) = (self.clone(), self.bits(), false);
-        self.each_open_of(parts, |keyspace, partition, configs| {
-            let flipped = configs.iter().filter(|config| config.flipped);
-            let outdone = flipped.fold(0, |outdone, config| outdone | config.below);
+    pub fn with_closed_among(
+        &self,
+        me: Uid,
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+    ) -> Option<Self> {
+        let (mut next, bits, mut any) = (self.clone(), self.partition_bits(), false);
+        self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
+            let flipped = configs.iter().filter(|config| config.is_readable);
+            let superseded = flipped.fold(0, |superseded, config| superseded | config.predecessors);
             for (at, config) in configs.iter().enumerate() {
                 let ours = config.members.contains(&me) && !config.closed.contains(&me);
-                if ours && outdone >> at & 1 == 1 {
-                    any |= next.marks.closed((config.origin, keyspace, me), bits, partition);
+                if ours && superseded >> at & 1 == 1 {
+                    any |= next.marks.mark_closed((config.origin, keyspace, me), bits, partition);
                 }
             }
         });
-        if !self.is_settled() && self.head().member(me).is_some() && !self.has_left(me) {
-            next.left.insert(me, self.head().id());
+        if !self.is_settled() && self.head().member(me).is_some() && !self.has_acknowledged_head(me)
+        {
+            next.acknowledged.insert(me, self.head().id());
             any = true;
         }
         any.then_some(next)
     }
 
     /// Returns the history with `me` marked as having handed off all its data.
-    pub fn with_left(&self, me: Uid) -> Self {
+    pub fn with_handoff_complete(&self, me: Uid) -> Self {
         let mut next = self.clone();
-        next.left.insert(me, self.head().id());
+        next.acknowledged.insert(me, self.head().id());
         next
     }
 
     /// Returns whether `me` has acknowledged the newest layout. For a node that is not a member of
     /// that layout, this means that it has handed off all its data.
-    pub fn has_left(&self, me: Uid) -> bool {
-        self.left.get(&me) == Some(&self.head().id())
+    pub fn has_acknowledged_head(&self, me: Uid) -> bool {
+        self.acknowledged.get(&me) == Some(&self.head().id())
     }
 
     /// Returns whether `me` is a replica of this partition in any active config.
-    pub fn holds(&self, me: Uid, keyspace: KeyspaceId, partition: u32) -> bool {
-        let configs = self.configs_of(keyspace, partition);
-        configs.iter().any(|config| !config.certified && config.members.contains(&me))
+    pub fn is_replica_of(&self, me: Uid, keyspace: KeyspaceId, partition: u32) -> bool {
+        let configs = self.partition_configs(keyspace, partition);
+        configs.iter().any(|config| !config.is_retired && config.members.contains(&me))
     }
 
     /// Returns the partitions of a keyspace, out of 2^[`History::partition_bits`], for which both
     /// nodes are replicas in the same active config.
-    pub fn shared(&self, keyspace: KeyspaceId, one: Uid, other: Uid) -> Vec<u32> {
-        let both = |config: &Config| {
+    pub fn shared_partitions(&self, keyspace: KeyspaceId, one: Uid, other: Uid) -> Vec<u32> {
+        let both = |config: &ReplicaConfig| {
             let has = |uid| config.members.contains(&uid) && !config.lost.contains(&uid);
-            !config.certified && has(one) && has(other)
+            !config.is_retired && has(one) && has(other)
         };
-        let is_shared = |partition: &u32| self.configs_of(keyspace, *partition).iter().any(both);
-        (0..1 << self.bits()).filter(is_shared).collect()
+        let is_shared =
+            |partition: &u32| self.partition_configs(keyspace, *partition).iter().any(both);
+        (0..1 << self.partition_bits()).filter(is_shared).collect()
     }
 
     /// Returns whether the key has configs but `me` is not a replica in any active one. Such a node
@@ -485,7 +508,7 @@ impl History {
     /// names its replica sets.
     pub fn is_foreign(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
-        let has_part = |config: &Config| !config.certified && config.members.contains(&me);
+        let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
     }
 
@@ -495,14 +518,17 @@ impl History {
     /// Every node must acknowledge the layout, because a node that has not may be part of a
     /// concurrent change that closes a config that this layout keeps. This ensures that settled
     /// layouts are totally ordered.
-    pub(super) fn waits_for_any(&self, parts: impl IntoIterator<Item = Part>) -> bool {
-        let mut waits = self.members().iter().any(|it| !self.has_left(it.uid));
+    pub(super) fn has_pending_transition(
+        &self,
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+    ) -> bool {
+        let mut waits = self.members().iter().any(|it| !self.has_acknowledged_head(it.uid));
         if waits {
             return true;
         }
-        self.each_of(parts, |keyspace, _, configs| {
+        self.for_each_partition(parts, |keyspace, _, configs| {
             let Some((newest, before)) = configs.split_last() else { return };
-            waits |= before.iter().any(|config| !config.certified);
+            waits |= before.iter().any(|config| !config.is_retired);
             if self.head().keyspace_by_id(keyspace).is_none() {
                 return; // the keyspace was dropped, so no replica needs to sync
             }
@@ -513,48 +539,49 @@ impl History {
     }
 
     /// Returns every partition of every keyspace in the newest layout.
-    pub fn parts(&self) -> impl Iterator<Item = Part> + use<> {
+    pub fn all_partitions(&self) -> impl Iterator<Item = KeyspacePartition> + use<> {
         let keyspaces: Vec<KeyspaceId> = self.head().keyspaces().keys().copied().collect();
-        let partitions = 1_u32 << self.bits();
+        let partitions = 1_u32 << self.partition_bits();
         keyspaces.into_iter().flat_map(move |id| (0..partitions).map(move |at| (id, at)))
     }
 
     /// Returns the partitions that have more than one config.
-    pub fn open_parts(&self) -> &[Part] {
-        self.open.get_or_init(|| {
-            let is_open = |part: &Part| {
-                let token = Token::range(part.1, self.bits()).0;
-                self.only_config(part.0, token).is_none() && self.lineage(part.0, token).0.len() > 1
+    pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
+        self.in_transition.get_or_init(|| {
+            let is_open = |part: &KeyspacePartition| {
+                let token = Token::range(part.1, self.partition_bits()).0;
+                self.single_config(part.0, token).is_none()
+                    && self.lineage(part.0, token).0.len() > 1
             };
-            self.parts().filter(is_open).collect()
+            self.all_partitions().filter(is_open).collect()
         })
     }
 
     /// Calls `visit` with the configs of every partition that has more than one, for each keyspace
     /// in the newest layout.
-    pub fn each_open(&self, visit: impl FnMut(KeyspaceId, u32, &[Config])) {
-        self.each_open_of(self.open_parts().iter().copied(), visit);
+    pub fn for_each_in_transition(&self, visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig])) {
+        self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
     }
 
-    fn each_of(
+    fn for_each_partition(
         &self,
-        parts: impl IntoIterator<Item = Part>,
-        mut visit: impl FnMut(KeyspaceId, u32, &[Config]),
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+        mut visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig]),
     ) {
         for (keyspace, partition) in parts {
-            visit(keyspace, partition, &self.configs_of(keyspace, partition));
+            visit(keyspace, partition, &self.partition_configs(keyspace, partition));
         }
     }
 
-    fn each_open_of(
+    fn for_each_in_transition_among(
         &self,
-        parts: impl IntoIterator<Item = Part>,
-        mut visit: impl FnMut(KeyspaceId, u32, &[Config]),
+        parts: impl IntoIterator<Item = KeyspacePartition>,
+        mut visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig]),
     ) {
         if self.is_settled() {
             return;
         }
-        self.each_of(parts, |keyspace, partition, configs| {
+        self.for_each_partition(parts, |keyspace, partition, configs| {
             if configs.len() > 1 {
                 visit(keyspace, partition, configs);
             }
@@ -564,14 +591,14 @@ impl History {
     // === Updating marks when layouts are added or dropped ===
 
     /// Returns whether the layout has no active predecessor to synchronize from.
-    fn is_simple(&self, layout: LayoutId) -> bool {
-        self.position(layout).is_some_and(|at| self.below[at] == 0)
+    fn is_root(&self, layout: LayoutId) -> bool {
+        self.position(layout).is_some_and(|at| self.predecessors[at] == 0)
     }
 
     /// Returns the marks keyed by the current origin of each config. All marks stored in a history
     /// have this form.
-    pub(super) fn normalized(&self, marks: &Marks) -> Marks {
-        let mut out = Marks::default();
+    pub(super) fn normalize_marks(&self, marks: &TransitionMarks) -> TransitionMarks {
+        let mut out = TransitionMarks::default();
         // Cache the origins, because many nodes have marks for the same partitions.
         let mut origins: BTreeMap<(LayoutId, KeyspaceId, u32, u32), Option<LayoutId>> =
             BTreeMap::new();
@@ -579,17 +606,19 @@ impl History {
             if self.position(*layout).is_none() {
                 continue;
             }
-            if self.is_simple(*layout) {
+            if self.is_root(*layout) {
                 // The layout has no predecessor, so its sync marks are meaningless.
-                let mark = Mark { synced: Parts::default(), closed: mark.closed.clone() };
+                let mark =
+                    TransitionMark { synced: PartitionSet::default(), closed: mark.closed.clone() };
                 if !mark.closed.is_empty() {
                     out.put((*layout, *keyspace, *uid), &mark);
                 }
                 continue;
             }
-            let bits = self.bits().max(mark.synced.bits()).max(mark.closed.bits());
+            let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
             for partition in 0..1 << bits {
-                let which = (mark.synced.has(bits, partition), mark.closed.has(bits, partition));
+                let which =
+                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
                 if which == (false, false) {
                     continue;
                 }
@@ -598,7 +627,7 @@ impl History {
                     self.origin_at(*layout, *keyspace, Token::range(partition, bits).0)
                 });
                 if let Some(origin) = *origin {
-                    put(&mut out, (origin, *keyspace, *uid), (bits, partition), which);
+                    insert_marks(&mut out, (origin, *keyspace, *uid), (bits, partition), which);
                 }
             }
         }
@@ -607,9 +636,9 @@ impl History {
 
     /// Returns the marks that remain after the layouts in `gone` are dropped. Marks for a config
     /// that layout `base` still uses are keyed by `base`.
-    pub(super) fn marks_renamed(&self, base: usize, gone: Bits) -> Marks {
+    pub(super) fn rebase_marks(&self, base: usize, gone: BitSet) -> TransitionMarks {
         let root = self.layouts[base].id();
-        let mut out = Marks::default();
+        let mut out = TransitionMarks::default();
         for ((layout, keyspace, uid), mark) in self.marks.iter() {
             let at = self.position(*layout);
             if at.is_none_or(|at| gone >> at & 1 == 0) {
@@ -617,16 +646,21 @@ impl History {
                 continue;
             }
             // Keep a mark only for partitions in which its config survives.
-            let bits = self.bits();
+            let bits = self.partition_bits();
             for partition in 0..1 << bits {
                 let (synced, closed) =
-                    (mark.synced.has(bits, partition), mark.closed.has(bits, partition));
+                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
                 if !synced && !closed {
                     continue;
                 }
                 let token = Token::range(partition, bits).0;
                 if self.origin_at(root, *keyspace, token) == Some(*layout) {
-                    put(&mut out, (root, *keyspace, *uid), (bits, partition), (synced, closed));
+                    insert_marks(
+                        &mut out,
+                        (root, *keyspace, *uid),
+                        (bits, partition),
+                        (synced, closed),
+                    );
                 }
             }
         }
@@ -639,17 +673,17 @@ fn uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
     slots.iter().map(|slot| layout.members()[usize::from(*slot)].uid)
 }
 
-fn put(
-    out: &mut Marks,
+fn insert_marks(
+    out: &mut TransitionMarks,
     key: (LayoutId, KeyspaceId, Uid),
     (bits, partition): (u32, u32),
     (synced, closed): (bool, bool),
 ) {
     if synced {
-        out.synced(key, bits, partition);
+        out.mark_synced(key, bits, partition);
     }
     if closed {
-        out.closed(key, bits, partition);
+        out.mark_closed(key, bits, partition);
     }
 }
 
@@ -658,30 +692,31 @@ fn put(
 fn sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),
-    configs: &[Config],
+    configs: &[ReplicaConfig],
     at: usize,
 ) -> Option<SyncTask> {
     let config = &configs[at];
-    let sources = (0..=at).rev().filter(|one| *one == at || config.below >> one & 1 == 1);
-    let sources: Vec<&Config> =
-        sources.map(|one| &configs[one]).filter(|source| source.flipped).collect();
-    let has = |source: &&&Config, needed: usize| source.readable().count() >= needed;
+    let sources = (0..=at).rev().filter(|one| *one == at || config.predecessors >> one & 1 == 1);
+    let sources: Vec<&ReplicaConfig> =
+        sources.map(|one| &configs[one]).filter(|source| source.is_readable).collect();
+    let has = |source: &&&ReplicaConfig, needed: usize| source.readable_members().count() >= needed;
     // Prefer a config that still has every acknowledged write over the remains of a newer one.
-    let whole = sources.iter().find(|source| has(source, source.whole_quorum()));
+    let whole = sources.iter().find(|source| has(source, source.full_sync_quorum()));
     let source = whole.or_else(|| sources.iter().find(|source| has(source, source.sync_quorum())));
     let source = source?;
-    let has_its_writes = |other: &Config| {
+    let has_its_writes = |other: &ReplicaConfig| {
         let at_other = configs.iter().position(|it| it.origin == other.origin);
-        other.origin == source.origin || at_other.is_some_and(|it| source.below >> it & 1 == 1)
+        other.origin == source.origin
+            || at_other.is_some_and(|it| source.predecessors >> it & 1 == 1)
     };
-    let also = (0..at).filter(|one| config.below >> one & 1 == 1).map(|one| &configs[one]);
-    let also = also.filter(|it| it.initial && !it.certified && !has_its_writes(it));
-    let also: Vec<Source> = also.map(Source::of).collect();
+    let also = (0..at).filter(|one| config.predecessors >> one & 1 == 1).map(|one| &configs[one]);
+    let also = also.filter(|it| it.initial && !it.is_retired && !has_its_writes(it));
+    let also: Vec<SyncSource> = also.map(SyncSource::from_config).collect();
     if also.iter().any(|source| source.candidates.len() < source.needed) {
         return None;
     }
-    let held = |other: &&Config| {
-        other.origin != config.origin && other.flipped && other.members.contains(&me)
+    let held = |other: &&ReplicaConfig| {
+        other.origin != config.origin && other.is_readable && other.members.contains(&me)
     };
     let is_new = !configs.iter().any(|other| held(&other));
     Some(SyncTask {
@@ -689,21 +724,21 @@ fn sync_task(
         partition,
         bits,
         origin: config.origin,
-        under: source.origin,
-        candidates: source.readable().collect(),
+        source_layout: source.origin,
+        candidates: source.readable_members().collect(),
         needed: source.sync_quorum(),
-        also,
+        extra_sources: also,
         is_new,
     })
 }
 
-fn configs_below(configs: &[Config], all: Bits) -> Bits {
+fn transitive_predecessors(configs: &[ReplicaConfig], all: BitSet) -> BitSet {
     let under = (0..configs.len()).filter(|one| all >> one & 1 == 1);
-    under.fold(all, |below, one| below | configs[one].below)
+    under.fold(all, |below, one| below | configs[one].predecessors)
 }
 
-impl Config {
-    fn new(layout: &Arc<Layout>, policy: &Keyspace, slots: &[u16], below: Bits) -> Self {
+impl ReplicaConfig {
+    fn new(layout: &Arc<Layout>, policy: &Keyspace, slots: &[u16], below: BitSet) -> Self {
         Self {
             origin: layout.id(),
             members: uids(layout, slots).collect(),
@@ -712,16 +747,16 @@ impl Config {
             synced: Vec::new(),
             closed: Vec::new(),
             lost: Vec::new(),
-            flipped: below == 0,
-            certified: false,
+            is_readable: below == 0,
+            is_retired: false,
             initial: below == 0,
             settled: false,
-            below,
+            predecessors: below,
         }
     }
 
     /// Returns whether a layout defines the same replicas, R and W as this config.
-    fn is(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
+    fn matches_layout(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
         (self.r, self.w) == (policy.r, policy.w)
             && self.members.len() == slots.len()
             && uids(layout, slots).all(|uid| self.members.contains(&uid))

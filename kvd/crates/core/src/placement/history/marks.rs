@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 /// A bitmap of partitions on a ring of 2^`bits` partitions. The empty set has no bitmap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Parts {
+pub struct PartitionSet {
     bits: u32,
     bytes: Vec<u8>,
 }
 
-impl Parts {
+impl PartitionSet {
     /// Decodes a stored or received bitmap. Returns `None` if it is not a valid set of 2^`bits`
     /// partitions.
     pub fn from_bytes(bits: u32, bytes: &[u8]) -> Option<Self> {
@@ -32,7 +32,7 @@ impl Parts {
     }
 
     /// Returns whether the set contains all of `partition`, which is one of 2^`bits` partitions.
-    pub fn has(&self, bits: u32, partition: u32) -> bool {
+    pub fn contains(&self, bits: u32, partition: u32) -> bool {
         if self.bytes.is_empty() {
             return false;
         }
@@ -49,7 +49,7 @@ impl Parts {
 
     /// Inserts `partition`, which is one of 2^`bits` partitions. Returns whether the set changed.
     pub fn insert(&mut self, bits: u32, partition: u32) -> bool {
-        if self.has(bits, partition) {
+        if self.contains(bits, partition) {
             return false;
         }
         self.refine(bits);
@@ -86,7 +86,7 @@ impl Parts {
         }
     }
 
-    fn join(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         if other.bytes.is_empty() {
             return;
         }
@@ -104,11 +104,11 @@ impl Parts {
 
 /// One node's progress in the configs that one layout introduces for one keyspace.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Mark {
+pub struct TransitionMark {
     /// The partitions for which the node holds all writes made under earlier configs.
-    pub synced: Parts,
+    pub synced: PartitionSet,
     /// The partitions for which the node no longer serves reads under this config.
-    pub closed: Parts,
+    pub closed: PartitionSet,
 }
 
 /// The origin layout, keyspace and node that a mark belongs to.
@@ -116,13 +116,13 @@ type MarkKey = (LayoutId, KeyspaceId, Uid);
 
 /// The known transition progress of all nodes. Marks are only added, never revoked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Marks {
-    all: BTreeMap<MarkKey, Mark>,
+pub struct TransitionMarks {
+    all: BTreeMap<MarkKey, TransitionMark>,
 }
 
-impl Marks {
+impl TransitionMarks {
     /// Iterates over all marks.
-    pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &Mark)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &TransitionMark)> {
         self.all.iter()
     }
 
@@ -132,26 +132,27 @@ impl Marks {
     }
 
     /// Merges a mark into the one stored for `key`.
-    pub fn put(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &Mark) {
+    pub fn put(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
         let ours = self.all.entry(key).or_default();
-        ours.synced.join(&mark.synced);
-        ours.closed.join(&mark.closed);
+        ours.synced.merge(&mark.synced);
+        ours.closed.merge(&mark.closed);
     }
 
     /// Returns the nodes whose mark for this layout and keyspace contains the partition, in the set
     /// that `which` selects.
-    pub(super) fn who(
+    pub(super) fn marked_nodes(
         &self,
         (layout, keyspace): (LayoutId, KeyspaceId),
         (bits, partition): (u32, u32),
-        which: impl Fn(&Mark) -> &Parts,
+        which: impl Fn(&TransitionMark) -> &PartitionSet,
     ) -> Vec<Uid> {
         let range = (layout, keyspace, Uid(0))..=(layout, keyspace, Uid(u128::MAX));
-        let marked = self.all.range(range).filter(|(_, mark)| which(mark).has(bits, partition));
+        let marked =
+            self.all.range(range).filter(|(_, mark)| which(mark).contains(bits, partition));
         marked.map(|((.., uid), _)| *uid).collect()
     }
 
-    pub(super) fn synced(
+    pub(super) fn mark_synced(
         &mut self,
         key: (LayoutId, KeyspaceId, Uid),
         bits: u32,
@@ -160,7 +161,7 @@ impl Marks {
         self.all.entry(key).or_default().synced.insert(bits, partition)
     }
 
-    pub(super) fn closed(
+    pub(super) fn mark_closed(
         &mut self,
         key: (LayoutId, KeyspaceId, Uid),
         bits: u32,
@@ -169,7 +170,7 @@ impl Marks {
         self.all.entry(key).or_default().closed.insert(bits, partition)
     }
 
-    pub(super) fn join(&mut self, other: &Self) {
+    pub(super) fn merge(&mut self, other: &Self) {
         other.all.iter().for_each(|(key, mark)| self.put(*key, mark));
     }
 }

@@ -1,10 +1,10 @@
 //! Creates child layouts, either by applying an operator's changes or by merging concurrent
 //! layouts.
 
-use super::keyspace::Dropped;
+use super::keyspace::DroppedKeyspace;
 use super::{
-    Conflicts, KEYSPACES_JOINED_MAX, KEYSPACES_MAX, Keyspace, Layout, LayoutError, N_MAX,
-    NOTE_BYTES_MAX, REMOVED_MAX, Removed, STAMP_FIRST,
+    ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, N_MAX,
+    NOTE_BYTES_MAX, REMOVED_MAX, RemovedNode, STAMP_FIRST,
 };
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::member::Member;
@@ -56,7 +56,7 @@ impl Layout {
     ///
     /// Fails if the result is invalid: too few nodes for a replication factor, a duplicate name, or
     /// an invalid field.
-    pub fn changed(
+    pub fn with_changes(
         &self,
         changes: &[Change],
         note: Vec<u8>,
@@ -68,22 +68,22 @@ impl Layout {
         let mut child = self.clone();
         (child.parents, child.note) = (vec![self.id], note);
         child.depth += 1;
-        let (mut places, mut replans) = (BTreeMap::new(), base.is_some());
+        let (mut replacements, mut replans) = (BTreeMap::new(), base.is_some());
         for change in changes {
-            replans |= child.change(change, &mut places)?;
+            replans |= child.apply_change(change, &mut replacements)?;
         }
         child.members.sort_by_key(|member| member.uid);
-        child.forget_oldest();
+        child.trim_removal_records();
         let (from, base) = base.unwrap_or((&self.members, &self.tables));
-        child.plan_from(from, base, &places, replans)?;
+        child.plan_from(from, base, &replacements, replans)?;
         child.seal()
     }
 
     /// Applies one change and returns whether the tables must be replanned.
-    fn change(
+    fn apply_change(
         &mut self,
         change: &Change,
-        places: &mut BTreeMap<Uid, Uid>,
+        replacements: &mut BTreeMap<Uid, Uid>,
     ) -> Result<bool, LayoutError> {
         match change {
             Change::Add(member) => self.put_member(member.clone()),
@@ -91,7 +91,7 @@ impl Layout {
             Change::Replace { uid, with, lost } => {
                 self.remove_member(*uid, *lost)?;
                 self.put_member(with.clone());
-                places.insert(*uid, with.uid);
+                replacements.insert(*uid, with.uid);
             }
             Change::Set(member) => {
                 let before = self.members.iter().find(|it| it.uid == member.uid);
@@ -114,7 +114,7 @@ impl Layout {
             }
             Change::DropKeyspace(id) => {
                 if let Some(keyspace) = self.keyspaces.remove(id) {
-                    self.dropped.insert(*id, Dropped::new(keyspace, self.depth));
+                    self.dropped.insert(*id, DroppedKeyspace::new(keyspace, self.depth));
                 }
                 return Ok(false);
             }
@@ -137,7 +137,7 @@ impl Layout {
         if let Some(at) = self.members.iter().position(|it| it.uid == uid) {
             let member = self.members.remove(at);
             self.stamps.remove(&uid);
-            self.removed.insert(uid, Removed { name: member.name, stamp, lost });
+            self.removed.insert(uid, RemovedNode { name: member.name, stamp, lost });
             return Ok(());
         }
         // The node was leaving gracefully and died before it finished.
@@ -169,13 +169,13 @@ impl Layout {
 
     /// Drops the oldest records of removed nodes and dropped keyspaces when they exceed their
     /// limits.
-    fn forget_oldest(&mut self) {
+    fn trim_removal_records(&mut self) {
         while self.removed.len() > REMOVED_MAX {
             let oldest = self.removed.iter().min_by_key(|(uid, it)| (it.stamp, **uid));
             let oldest = *oldest.expect("the removed nodes should not be empty").0;
             self.removed.remove(&oldest);
         }
-        while self.dropped.len() > KEYSPACES_JOINED_MAX {
+        while self.dropped.len() > KEYSPACES_MERGED_MAX {
             let oldest = self.dropped.iter().min_by_key(|(id, it)| (it.stamp, **id));
             let oldest = *oldest.expect("the dropped keyspaces should not be empty").0;
             self.dropped.remove(&oldest);
@@ -189,27 +189,27 @@ impl Layout {
         &mut self,
         from: &[Member],
         base: &BTreeMap<u8, Table>,
-        places: &BTreeMap<Uid, Uid>,
+        replacements: &BTreeMap<Uid, Uid>,
         replans: bool,
     ) -> Result<(), LayoutError> {
         // Validate first, because the planner requires valid input.
-        self.check_facts()?;
-        let wanted = self.wanted_tables();
+        self.check_metadata()?;
+        let factors = self.replication_factors();
         let bits = base.values().map(|table| table.partitions().trailing_zeros()).max();
         let bits = bits.unwrap_or(self.partition_bits).max(self.partition_bits);
-        let largest = wanted.last().copied().unwrap_or(1);
+        let largest = factors.last().copied().unwrap_or(1);
         self.partition_bits = match replans {
-            true => planner::bits_wanted(self.members.len(), largest, bits),
+            true => planner::required_partition_bits(self.members.len(), largest, bits),
             false => bits,
         };
         let mut tables = BTreeMap::new();
-        for &n in &wanted {
+        for &n in &factors {
             let near = |m: &&u8| (m.abs_diff(n), **m > n);
             let previous = base.keys().min_by_key(near).map(|near| &base[near]);
             let kept = base.contains_key(&n) && !replans;
             let previous = previous.map(|table| {
-                let table = table.doubled_to(self.partition_bits);
-                table.with_places(from, &self.members, places)
+                let table = table.split_to(self.partition_bits);
+                table.relabelled_with_replacements(from, &self.members, replacements)
             });
             let table = match previous {
                 Some(table) if kept => table,
@@ -258,38 +258,41 @@ impl Layout {
             .map(|head| head.spread)
             .max_by_key(|(spread, at)| (*at, *spread))
             .expect("a merge should have at least one head");
-        child.partition_bits =
-            heads.iter().map(|head| head.partition_bits).max().expect("a merge should have at least one head");
+        child.partition_bits = heads
+            .iter()
+            .map(|head| head.partition_bits)
+            .max()
+            .expect("a merge should have at least one head");
         child.merge_members(heads);
         child.merge_keyspaces(heads);
-        child.forget_oldest();
+        child.trim_removal_records();
         child.plan_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
         child.seal()
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {
         /// The precedence of one head's entry for a node. The greatest wins.
-        type Word = (u64, bool, Vec<u8>);
-        let mut newest: BTreeMap<Uid, (Word, Result<Member, Removed>)> = BTreeMap::new();
+        type Precedence = (u64, bool, Vec<u8>);
+        let mut newest: BTreeMap<Uid, (Precedence, Result<Member, RemovedNode>)> = BTreeMap::new();
         for head in heads {
-            let there = head.members.iter().map(|member| {
-                let word = (head.stamp_of(member.uid), false, member.to_bytes());
-                (member.uid, (word, Ok(member.clone())))
+            let present = head.members.iter().map(|member| {
+                let precedence = (head.stamp_of(member.uid), false, member.to_bytes());
+                (member.uid, (precedence, Ok(member.clone())))
             });
             let gone = head.removed.iter().map(|(uid, removed)| {
-                let word = (removed.stamp, true, vec![removed.lost.into()]);
-                (*uid, (word, Err(removed.clone())))
+                let precedence = (removed.stamp, true, vec![removed.lost.into()]);
+                (*uid, (precedence, Err(removed.clone())))
             });
-            for (uid, said) in there.chain(gone) {
+            for (uid, entry) in present.chain(gone) {
                 match newest.get(&uid) {
-                    Some(known) if known.0 >= said.0 => {}
-                    _ => drop(newest.insert(uid, said)),
+                    Some(known) if known.0 >= entry.0 => {}
+                    _ => drop(newest.insert(uid, entry)),
                 }
             }
         }
         (self.members, self.stamps, self.removed) = Default::default();
-        for (uid, ((stamp, ..), said)) in newest {
-            match said {
+        for (uid, ((stamp, ..), entry)) in newest {
+            match entry {
                 Ok(member) => {
                     self.members.push(member);
                     if stamp != STAMP_FIRST {
@@ -299,13 +302,13 @@ impl Layout {
                 Err(removed) => drop(self.removed.insert(uid, removed)),
             }
         }
-        self.tell_members_apart();
+        self.resolve_member_conflicts();
     }
 
     /// Resolves duplicate names and addresses among nodes that were added concurrently. The older
     /// node keeps the name or address. A newer node with a duplicate name is renamed, and one with
     /// a duplicate address is removed as lost.
-    fn tell_members_apart(&mut self) {
+    fn resolve_member_conflicts(&mut self) {
         let mut order: Vec<(u64, Uid)> =
             self.members.iter().map(|member| (self.stamp_of(member.uid), member.uid)).collect();
         order.sort_unstable();
@@ -317,7 +320,7 @@ impl Layout {
             if !addresses.insert(member.address.clone()) {
                 let member = self.members.remove(at);
                 self.stamps.remove(&uid);
-                self.removed.insert(uid, Removed { name: member.name, stamp, lost: true });
+                self.removed.insert(uid, RemovedNode { name: member.name, stamp, lost: true });
                 continue;
             }
             if !names.insert(member.name.clone()) {
@@ -328,41 +331,42 @@ impl Layout {
     }
 
     fn merge_keyspaces(&mut self, heads: &[&Self]) {
-        type Word = (u64, bool, Vec<u8>);
+        type Precedence = (u64, bool, Vec<u8>);
         // If a keyspace was created on both sides and one made it last-write-wins, that setting
         // wins, because ranked values supersede unranked ones.
-        let newest_wins = heads.iter().flat_map(|head| &head.keyspaces);
-        let newest_wins = newest_wins.filter(|(_, it)| it.conflicts == Conflicts::Newest);
-        let newest_wins: BTreeSet<KeyspaceId> = newest_wins.map(|(id, _)| *id).collect();
+        let lww = heads.iter().flat_map(|head| &head.keyspaces);
+        let lww = lww.filter(|(_, it)| it.conflicts == ConflictPolicy::LastWriteWins);
+        let lww: BTreeSet<KeyspaceId> = lww.map(|(id, _)| *id).collect();
         // Keep the larger maximum TTL, because values with that TTL may already exist.
         let longest = |id: &KeyspaceId| {
-            let told =
+            let limits =
                 heads.iter().filter_map(|head| head.keyspaces.get(id)).map(|it| it.ttl_max_ms);
-            told.reduce(|one, other| if one.min(other) == 0 { 0 } else { one.max(other) })
+            limits.reduce(|one, other| if one.min(other) == 0 { 0 } else { one.max(other) })
         };
-        let mut newest: BTreeMap<KeyspaceId, (Word, Result<Keyspace, Dropped>)> = BTreeMap::new();
+        let mut newest: BTreeMap<KeyspaceId, (Precedence, Result<Keyspace, DroppedKeyspace>)> =
+            BTreeMap::new();
         for head in heads {
-            let there = head.keyspaces.iter().map(|(id, keyspace)| {
+            let present = head.keyspaces.iter().map(|(id, keyspace)| {
                 (*id, ((keyspace.stamp, false, keyspace.to_bytes()), Ok(keyspace.clone())))
             });
             let gone = head
                 .dropped
                 .iter()
                 .map(|(id, it)| (*id, ((it.stamp, true, Vec::new()), Err(it.clone()))));
-            for (id, said) in there.chain(gone) {
+            for (id, entry) in present.chain(gone) {
                 match newest.get(&id) {
-                    Some(known) if known.0 >= said.0 => {}
-                    _ => drop(newest.insert(id, said)),
+                    Some(known) if known.0 >= entry.0 => {}
+                    _ => drop(newest.insert(id, entry)),
                 }
             }
         }
         (self.keyspaces, self.dropped) = Default::default();
         let most = u8::try_from(self.members.len()).unwrap_or(N_MAX).max(1);
-        for (id, (_, said)) in newest {
-            match said {
+        for (id, (_, entry)) in newest {
+            match entry {
                 Ok(mut keyspace) => {
-                    if newest_wins.contains(&id) {
-                        keyspace.conflicts = Conflicts::Newest;
+                    if lww.contains(&id) {
+                        keyspace.conflicts = ConflictPolicy::LastWriteWins;
                     }
                     keyspace.ttl_max_ms = longest(&id).unwrap_or(keyspace.ttl_max_ms);
                     keyspace.n = keyspace.n.min(most);
@@ -376,14 +380,14 @@ impl Layout {
                 Err(dropped) => drop(self.dropped.insert(id, dropped)),
             }
         }
-        self.tell_keyspaces_apart();
+        self.resolve_keyspace_conflicts();
     }
 
     /// Resolves duplicate keyspace names. If one side changed a keyspace that the other dropped and
     /// recreated, the recreated one keeps the name. If both sides created a keyspace with the same
     /// name but different IDs, for example because one uses key groups, the older keeps the name
     /// and the newer is named after its ID.
-    fn tell_keyspaces_apart(&mut self) {
+    fn resolve_keyspace_conflicts(&mut self) {
         let mut newest: BTreeMap<String, u32> = BTreeMap::new();
         for keyspace in self.keyspaces.values() {
             let newest = newest.entry(keyspace.name.clone()).or_default();
@@ -393,9 +397,10 @@ impl Layout {
         let old: Vec<KeyspaceId> =
             self.keyspaces.iter().filter(|(_, it)| is_old(it)).map(|(id, _)| *id).collect();
         for id in old {
-            let keyspace = self.keyspaces.remove(&id).expect("the keyspace ID should come from this map");
+            let keyspace =
+                self.keyspaces.remove(&id).expect("the keyspace ID should come from this map");
             let stamp = keyspace.stamp;
-            self.dropped.insert(id, Dropped::new(keyspace, stamp));
+            self.dropped.insert(id, DroppedKeyspace::new(keyspace, stamp));
         }
         let mut order: Vec<(u64, KeyspaceId)> =
             self.keyspaces.iter().map(|(id, it)| (it.stamp, *id)).collect();
@@ -405,7 +410,7 @@ impl Layout {
             let keyspace = self.keyspaces.get_mut(&id).expect("the keyspace should still exist");
             if !names.insert(keyspace.name.clone()) {
                 let name = std::mem::replace(&mut keyspace.name, format!("{:016x}", id.0));
-                keyspace.made_as.get_or_insert(name);
+                keyspace.original_name.get_or_insert(name);
             }
         }
     }

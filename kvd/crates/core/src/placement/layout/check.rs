@@ -4,13 +4,13 @@
 use super::Layout;
 use super::error::LayoutError;
 use super::limits::*;
-use super::name::{check_name, is_address};
+use super::name::{check_name, is_valid_address};
 use crate::placement::member::{Member, WEIGHT_MAX};
 use crate::placement::table::Table;
 use std::collections::BTreeSet;
 
 impl Layout {
-    pub(super) fn check_facts(&self) -> Result<(), LayoutError> {
+    pub(super) fn check_metadata(&self) -> Result<(), LayoutError> {
         check_name("cluster", &self.cluster_name)?;
         let (depth, parents) = (self.depth, self.parents.len());
         let first = depth == 1 && parents == 0;
@@ -41,7 +41,7 @@ impl Layout {
         check_distinct("address", self.members.iter().map(|member| &member.address))?;
         self.removed.values().try_for_each(|removed| check_name("node", &removed.name))?;
         if let Some(both) = self.members.iter().find(|it| self.removed.contains_key(&it.uid)) {
-            return Err(LayoutError::BothThereAndRemoved { uid: both.uid });
+            return Err(LayoutError::MemberAlsoRemoved { uid: both.uid });
         }
         check_ascending("members", self.members.iter().map(|member| member.uid))
     }
@@ -60,7 +60,7 @@ impl Layout {
                 return Err(LayoutError::Stamp { keyspace: name, stamp, depth });
             }
             if self.dropped.contains_key(&keyspace.id()) || !names.insert(&keyspace.name) {
-                return Err(LayoutError::KeyspaceTwice { name });
+                return Err(LayoutError::DuplicateKeyspace { name });
             }
         }
         match self.keyspace(DEFAULT_KEYSPACE) {
@@ -70,10 +70,10 @@ impl Layout {
     }
 
     pub(super) fn check_tables(&self) -> Result<(), LayoutError> {
-        let wanted = self.wanted_tables();
-        if !self.tables.keys().eq(&wanted) {
+        let expected = self.replication_factors();
+        if !self.tables.keys().eq(&expected) {
             let found = self.tables.keys().copied().collect();
-            return Err(LayoutError::Tables { found, wanted: wanted.into_iter().collect() });
+            return Err(LayoutError::Tables { found, wanted: expected.into_iter().collect() });
         }
         self.tables.values().try_for_each(|table| check_table(table, self.members.len()))
     }
@@ -83,7 +83,7 @@ impl Member {
     fn check(&self) -> Result<(), LayoutError> {
         check_name("node", &self.name)?;
         check_name("zone", &self.zone)?;
-        if !is_address(&self.address) {
+        if !is_valid_address(&self.address) {
             return Err(LayoutError::Address { address: self.address.clone() });
         }
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
@@ -113,7 +113,7 @@ pub(super) fn check_member_count(found: usize) -> Result<(), LayoutError> {
 }
 
 pub(super) fn check_keyspace_count(found: usize) -> Result<(), LayoutError> {
-    let allowed = KEYSPACES_JOINED_MAX;
+    let allowed = KEYSPACES_MERGED_MAX;
     if found <= allowed { Ok(()) } else { Err(LayoutError::TooManyKeyspaces { found, allowed }) }
 }
 

@@ -13,7 +13,7 @@ use super::{Layout, LayoutError};
 use std::io::{self, Read, Write};
 
 /// A fast Zstandard compression level. A matching dictionary leaves little to compress.
-const LEVEL: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 
 /// The maximum decompressed size of each part of a layout, in bytes.
 const PART_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -24,11 +24,11 @@ const WINDOW_LOG_MAX: u32 = 27;
 
 impl Layout {
     /// Encodes this layout as a delta from `base`.
-    pub fn delta(&self, base: &Self) -> Vec<u8> {
-        let facts = compressed(&self.encode_facts(), &base.encode_facts());
-        let tables = compressed(&self.encode_tables(), &base.tables_for(self));
-        let mut out = (facts.len() as u32).to_be_bytes().to_vec();
-        out.extend(facts);
+    pub fn encode_delta(&self, base: &Self) -> Vec<u8> {
+        let metadata = compress(&self.encode_metadata(), &base.encode_metadata());
+        let tables = compress(&self.encode_tables(), &base.table_dictionary(self));
+        let mut out = (metadata.len() as u32).to_be_bytes().to_vec();
+        out.extend(metadata);
         out.extend(tables);
         out
     }
@@ -41,29 +41,32 @@ impl Layout {
     pub fn from_delta(base: &Self, delta: &[u8]) -> Result<Self, LayoutError> {
         let (length, rest) = delta.split_first_chunk().ok_or(LayoutError::Delta)?;
         let length = u32::from_be_bytes(*length) as usize;
-        let (facts, tables) = rest.split_at_checked(length).ok_or(LayoutError::Delta)?;
-        let mut bytes = restored(facts, &base.encode_facts())?;
-        let (bare, _) = Self::read_facts(&mut Reader::new(&bytes))?;
-        bytes.extend(restored(tables, &base.tables_for(&bare))?);
+        let (metadata, tables) = rest.split_at_checked(length).ok_or(LayoutError::Delta)?;
+        let mut bytes = decompress(metadata, &base.encode_metadata())?;
+        let (bare, _) = Self::read_metadata(&mut Reader::new(&bytes))?;
+        bytes.extend(decompress(tables, &base.table_dictionary(&bare))?);
         Self::decode(&bytes)
     }
 
     /// Encodes this layout's tables with the slots and partition count of `next`, as if no replica
     /// had moved.
-    fn tables_for(&self, next: &Self) -> Vec<u8> {
+    fn table_dictionary(&self, next: &Self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         for table in self.tables.values() {
             let moved = table.relabelled(&self.members, &next.members);
-            moved.doubled_to(next.partition_bits).encode(&mut out);
+            moved.split_to(next.partition_bits).encode(&mut out);
         }
         out
     }
 }
 
-fn compressed(bytes: &[u8], dictionary: &[u8]) -> Vec<u8> {
+fn compress(bytes: &[u8], dictionary: &[u8]) -> Vec<u8> {
     let work = || -> io::Result<Vec<u8>> {
-        let mut encoder =
-            zstd::stream::write::Encoder::with_ref_prefix(Vec::new(), LEVEL, dictionary)?;
+        let mut encoder = zstd::stream::write::Encoder::with_ref_prefix(
+            Vec::new(),
+            COMPRESSION_LEVEL,
+            dictionary,
+        )?;
         let all = (bytes.len() + dictionary.len()).next_power_of_two().ilog2();
         encoder.window_log(all.clamp(10, WINDOW_LOG_MAX))?;
         encoder.write_all(bytes)?;
@@ -72,7 +75,7 @@ fn compressed(bytes: &[u8], dictionary: &[u8]) -> Vec<u8> {
     work().expect("in-memory compression should fail only if memory is exhausted")
 }
 
-fn restored(bytes: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayoutError> {
+fn decompress(bytes: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayoutError> {
     let work = || -> io::Result<Vec<u8>> {
         let mut decoder = zstd::stream::read::Decoder::with_ref_prefix(bytes, dictionary)?;
         decoder.window_log_max(WINDOW_LOG_MAX)?;

@@ -33,13 +33,14 @@
 //! bytes of the encoding's SHA-256 hash.
 
 use super::check::{check_ascending, check_keyspace_count, check_member_count};
-use super::keyspace::Dropped;
+use super::keyspace::DroppedKeyspace;
 use super::limits::{
-    N_MAX, PARTITION_BITS, VERSION, VERSION_ANEW, VERSION_COMPRESSED, VERSION_PLAIN,
-    VERSION_STAMPED, VERSION_TERMS,
+    N_MAX, PARTITION_BITS, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_LWW_TTL,
+    VERSION_PLAIN, VERSION_STAMPED,
 };
 use super::{
-    Conflicts, Keyspace, Layout, LayoutError, Mode, Removed, SPREAD_OLD, STAMP_FIRST, id_of,
+    ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, RemovedNode, STAMP_FIRST,
+    hash_layout,
 };
 use crate::id::{LayoutId, Uid};
 use crate::placement::member::Member;
@@ -76,7 +77,7 @@ impl Member {
     }
 }
 
-impl Removed {
+impl RemovedNode {
     fn encode(&self, uid: Uid, out: &mut Vec<u8>) {
         out.extend(uid.to_bytes());
         put_text(out, &self.name);
@@ -107,21 +108,21 @@ impl Keyspace {
         }
         out.extend(self.value_bytes_max.to_be_bytes());
         out.extend(self.stamp.to_be_bytes());
-        if version >= VERSION_ANEW {
+        if version >= VERSION_GENERATIONS {
             out.extend(self.generation.to_be_bytes());
         }
-        if version >= VERSION_TERMS {
+        if version >= VERSION_LWW_TTL {
             out.push(match self.conflicts {
-                Conflicts::Siblings => 0,
-                Conflicts::Newest => 1,
-                Conflicts::Never => 2,
+                ConflictPolicy::Siblings => 0,
+                ConflictPolicy::LastWriteWins => 1,
+                ConflictPolicy::Linearizable => 2,
             });
             out.extend(self.ttl_ms.to_be_bytes());
         }
         if version >= VERSION {
             out.extend(self.ttl_max_ms.to_be_bytes());
             out.push(self.group_by.unwrap_or(0));
-            put_text(out, self.made_as.as_deref().unwrap_or_default());
+            put_text(out, self.original_name.as_deref().unwrap_or_default());
         }
     }
 
@@ -142,14 +143,14 @@ impl Keyspace {
         let unknown = |found| LayoutError::Compression { keyspace: name.clone(), found };
         let compression = compression.map_err(unknown)?;
         let (value_bytes_max, stamp) = (bytes.u32()?, bytes.u64()?);
-        let generation = if version >= VERSION_ANEW { bytes.u32()? } else { 0 };
-        let conflicts = match if version >= VERSION_TERMS { bytes.u8()? } else { 0 } {
-            0 => Conflicts::Siblings,
-            1 => Conflicts::Newest,
-            2 if version >= VERSION => Conflicts::Never,
+        let generation = if version >= VERSION_GENERATIONS { bytes.u32()? } else { 0 };
+        let conflicts = match if version >= VERSION_LWW_TTL { bytes.u8()? } else { 0 } {
+            0 => ConflictPolicy::Siblings,
+            1 => ConflictPolicy::LastWriteWins,
+            2 if version >= VERSION => ConflictPolicy::Linearizable,
             found => return Err(LayoutError::Conflicts { keyspace: name, found }),
         };
-        let ttl_ms = if version >= VERSION_TERMS { bytes.u64()? } else { 0 };
+        let ttl_ms = if version >= VERSION_LWW_TTL { bytes.u64()? } else { 0 };
         let (ttl_max_ms, group_by, made_as) = match version {
             VERSION.. => (bytes.u64()?, read_separator(bytes)?, bytes.text()?),
             _ => (0, None, String::new()),
@@ -168,7 +169,7 @@ impl Keyspace {
             value_bytes_max,
             stamp,
             generation,
-            made_as: Some(made_as).filter(|name| !name.is_empty()),
+            original_name: Some(made_as).filter(|name| !name.is_empty()),
         })
     }
 
@@ -180,11 +181,11 @@ impl Keyspace {
     }
 }
 
-impl Dropped {
+impl DroppedKeyspace {
     fn encode(&self, out: &mut Vec<u8>, version: u8) {
         put_text(out, &self.name);
         out.extend(self.stamp.to_be_bytes());
-        if version >= VERSION_ANEW {
+        if version >= VERSION_GENERATIONS {
             out.extend(self.generation.to_be_bytes());
         }
         if version >= VERSION {
@@ -194,7 +195,7 @@ impl Dropped {
 
     fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
         let (name, stamp) = (bytes.text()?, bytes.u64()?);
-        let generation = if version >= VERSION_ANEW { bytes.u32()? } else { 0 };
+        let generation = if version >= VERSION_GENERATIONS { bytes.u32()? } else { 0 };
         let (group_by, was_linearizable) = match version {
             VERSION.. => (read_separator(bytes)?, bytes.u8()? == 1),
             _ => (None, false),
@@ -223,7 +224,7 @@ impl Layout {
     /// Encodes the layout in the format described in the module documentation. Every node produces
     /// the same bytes for the same layout.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = self.encode_facts();
+        let mut out = self.encode_metadata();
         out.extend(self.encode_tables());
         out
     }
@@ -236,7 +237,7 @@ impl Layout {
     }
 
     /// Encodes everything that precedes the partition tables.
-    pub(super) fn encode_facts(&self) -> Vec<u8> {
+    pub(super) fn encode_metadata(&self) -> Vec<u8> {
         let version = self.version();
         let mut out = Vec::new();
         out.extend(MAGIC);
@@ -246,8 +247,8 @@ impl Layout {
         out.extend(self.depth.to_be_bytes());
         put_text(&mut out, &self.cluster_name);
         out.push(self.partition_bits as u8);
-        let is_new = version >= VERSION_STAMPED;
-        if is_new {
+        let has_stamps = version >= VERSION_STAMPED;
+        if has_stamps {
             out.push(self.spread.0);
             out.extend(self.spread.1.to_be_bytes());
             out.extend((self.note.len() as u32).to_be_bytes());
@@ -256,17 +257,17 @@ impl Layout {
         out.extend((self.members.len() as u16).to_be_bytes());
         for member in &self.members {
             member.encode(&mut out);
-            if is_new {
+            if has_stamps {
                 out.extend(self.stamp_of(member.uid).to_be_bytes());
             }
         }
-        if is_new {
+        if has_stamps {
             out.extend((self.removed.len() as u16).to_be_bytes());
             self.removed.iter().for_each(|(uid, removed)| removed.encode(*uid, &mut out));
         }
         out.extend((self.keyspaces.len() as u16).to_be_bytes());
         self.keyspaces.values().for_each(|keyspace| keyspace.encode(&mut out, version));
-        if is_new {
+        if has_stamps {
             out.extend((self.dropped.len() as u16).to_be_bytes());
             for dropped in self.dropped.values() {
                 dropped.encode(&mut out, version);
@@ -277,31 +278,32 @@ impl Layout {
 
     /// Returns the oldest encoding version that can represent this layout.
     fn version(&self) -> u8 {
-        let made_anew = self.keyspaces.values().any(|keyspace| keyspace.generation > 0)
+        let has_recreated = self.keyspaces.values().any(|keyspace| keyspace.generation > 0)
             || self.dropped.values().any(|dropped| dropped.generation > 0);
-        let is_new = self.spread != SPREAD_OLD
+        let has_stamps = self.spread != LEGACY_SPREAD
             || self.partition_bits != PARTITION_BITS
             || !self.note.is_empty()
             || !self.stamps.is_empty()
             || !self.removed.is_empty()
             || !self.dropped.is_empty()
             || self.parents.len() > 2;
-        let has_terms = |it: &Keyspace| it.conflicts == Conflicts::Newest || it.ttl_ms > 0;
-        let has_terms = self.keyspaces.values().any(has_terms);
-        let is_newest = |it: &Keyspace| {
+        let has_lww_or_ttl =
+            |it: &Keyspace| it.conflicts == ConflictPolicy::LastWriteWins || it.ttl_ms > 0;
+        let has_lww_or_ttl = self.keyspaces.values().any(has_lww_or_ttl);
+        let needs_latest = |it: &Keyspace| {
             it.group_by.is_some()
-                || it.made_as.is_some()
+                || it.original_name.is_some()
                 || it.ttl_max_ms > 0
                 || it.is_linearizable()
         };
-        let is_newest = self.keyspaces.values().any(is_newest)
+        let needs_latest = self.keyspaces.values().any(needs_latest)
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if is_newest => VERSION,
-            () if has_terms => VERSION_TERMS,
-            () if made_anew => VERSION_ANEW,
-            () if is_new => VERSION_STAMPED,
+            () if needs_latest => VERSION,
+            () if has_lww_or_ttl => VERSION_LWW_TTL,
+            () if has_recreated => VERSION_GENERATIONS,
+            () if has_stamps => VERSION_STAMPED,
             () if compressed => VERSION_COMPRESSED,
             () => VERSION_PLAIN,
         }
@@ -316,9 +318,9 @@ impl Layout {
     /// Fails unless the bytes are exactly what [`Layout::encode`] produces for a valid layout.
     pub fn decode(bytes: &[u8]) -> Result<Self, LayoutError> {
         let mut reader = Reader::new(bytes);
-        let (mut layout, version) = Self::read_facts(&mut reader)?;
+        let (mut layout, version) = Self::read_metadata(&mut reader)?;
         if layout.version() != version {
-            return Err(LayoutError::NeedlessVersion { found: version });
+            return Err(LayoutError::NonCanonicalVersion { found: version });
         }
         for _ in 0..reader.u8()? {
             let table = Table::decode(&mut reader, layout.partition_bits)?;
@@ -335,13 +337,13 @@ impl Layout {
         if layout.encode() != bytes {
             return Err(LayoutError::Encoding);
         }
-        layout.id = id_of(bytes);
+        layout.id = hash_layout(bytes);
         Ok(layout)
     }
 
     /// Decodes and validates everything that precedes the tables. Also returns the encoding
     /// version.
-    pub(super) fn read_facts(reader: &mut Reader<'_>) -> Result<(Self, u8), LayoutError> {
+    pub(super) fn read_metadata(reader: &mut Reader<'_>) -> Result<(Self, u8), LayoutError> {
         if reader.take(MAGIC.len())? != MAGIC {
             return Err(LayoutError::Magic);
         }
@@ -349,14 +351,14 @@ impl Layout {
             version @ VERSION_PLAIN..=VERSION => version,
             found => return Err(LayoutError::Version { found }),
         };
-        let layout = Self::decode_facts(reader, version)?;
-        layout.check_facts()?;
+        let layout = Self::decode_metadata(reader, version)?;
+        layout.check_metadata()?;
         Ok((layout, version))
     }
 
     /// Decodes everything that precedes the tables, checking only counts and ordering.
-    fn decode_facts(reader: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
-        let is_new = version >= VERSION_STAMPED;
+    fn decode_metadata(reader: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
+        let has_stamps = version >= VERSION_STAMPED;
         let mut parents = Vec::new();
         for _ in 0..reader.u8()? {
             parents.push(LayoutId::from_bytes(reader.array()?));
@@ -365,16 +367,16 @@ impl Layout {
         let depth = reader.u64()?;
         let cluster_name = reader.text()?;
         let partition_bits = u32::from(reader.u8()?);
-        let (mut spread, mut note) = (SPREAD_OLD, Vec::new());
-        if is_new {
+        let (mut spread, mut note) = (LEGACY_SPREAD, Vec::new());
+        if has_stamps {
             spread = (reader.u8()?, reader.u64()?);
             let length = reader.u32()? as usize;
             note = reader.take(length)?.to_vec();
         }
-        let (members, stamps) = Self::decode_members(reader, is_new)?;
+        let (members, stamps) = Self::decode_members(reader, has_stamps)?;
         let mut removed = BTreeMap::new();
-        for _ in 0..if is_new { reader.u16()? } else { 0 } {
-            let (uid, it) = Removed::decode(reader)?;
+        for _ in 0..if has_stamps { reader.u16()? } else { 0 } {
+            let (uid, it) = RemovedNode::decode(reader)?;
             insert_ascending(&mut removed, uid, it, "removed nodes")?;
         }
         let count = usize::from(reader.u16()?);
@@ -385,8 +387,8 @@ impl Layout {
             insert_ascending(&mut keyspaces, keyspace.id(), keyspace, "keyspaces")?;
         }
         let mut dropped = BTreeMap::new();
-        for _ in 0..if is_new { reader.u16()? } else { 0 } {
-            let it = Dropped::decode(reader, version)?;
+        for _ in 0..if has_stamps { reader.u16()? } else { 0 } {
+            let it = DroppedKeyspace::decode(reader, version)?;
             insert_ascending(&mut dropped, it.id(), it, "dropped keyspaces")?;
         }
         let (id, tables) = (LayoutId(0), BTreeMap::new());
@@ -409,14 +411,14 @@ impl Layout {
 
     fn decode_members(
         reader: &mut Reader<'_>,
-        is_new: bool,
+        has_stamps: bool,
     ) -> Result<(Vec<Member>, BTreeMap<Uid, u64>), LayoutError> {
         let count = usize::from(reader.u16()?);
         check_member_count(count)?;
         let (mut members, mut stamps) = (Vec::with_capacity(count), BTreeMap::new());
         for _ in 0..count {
             let member = Member::decode(reader)?;
-            let stamp = if is_new { reader.u64()? } else { STAMP_FIRST };
+            let stamp = if has_stamps { reader.u64()? } else { STAMP_FIRST };
             if stamp != STAMP_FIRST {
                 stamps.insert(member.uid, stamp);
             }
@@ -460,9 +462,9 @@ impl<'a> Reader<'a> {
         Self { rest }
     }
 
-    fn take(&mut self, wanted: usize) -> Result<&'a [u8], LayoutError> {
-        let short = LayoutError::Short { wanted, left: self.rest.len() };
-        let (taken, rest) = self.rest.split_at_checked(wanted).ok_or(short)?;
+    fn take(&mut self, needed: usize) -> Result<&'a [u8], LayoutError> {
+        let short = LayoutError::Truncated { wanted: needed, left: self.rest.len() };
+        let (taken, rest) = self.rest.split_at_checked(needed).ok_or(short)?;
         self.rest = rest;
         Ok(taken)
     }

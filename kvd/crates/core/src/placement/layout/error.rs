@@ -84,25 +84,35 @@ pub enum LayoutError {
     )]
     Depth { depth: u64, parents: usize },
     /// A keyspace's stamp is not the depth of this layout or of an ancestor.
-    #[error("invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
-         {depth}")]
+    #[error(
+        "invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
+         {depth}"
+    )]
     Stamp { keyspace: String, stamp: u64, depth: u64 },
     /// The number of partitions is out of range.
-    #[error("invalid partition count 2^{found}: must be between 2^{PARTITION_BITS} and \
-         2^{PARTITION_BITS_MAX}")]
+    #[error(
+        "invalid partition count 2^{found}: must be between 2^{PARTITION_BITS} and \
+         2^{PARTITION_BITS_MAX}"
+    )]
     PartitionBits { found: u32 },
     /// The bytes do not start with the layout magic number.
     #[error("not a layout: the data does not start with `KVDL`")]
     Magic,
     /// The encoding version is unknown, probably because it is from a later release.
-    #[error("unsupported layout version {found}: this build supports versions {} to {}", VERSION_PLAIN, VERSION)]
+    #[error(
+        "unsupported layout version {found}: this build supports versions {} to {}",
+        VERSION_PLAIN,
+        VERSION
+    )]
     Version { found: u8 },
     /// The layout is not encoded in the oldest version that can represent it.
-    #[error("layout is encoded in version {found}, but its canonical encoding uses an older version")]
-    NeedlessVersion { found: u8 },
+    #[error(
+        "layout is encoded in version {found}, but its canonical encoding uses an older version"
+    )]
+    NonCanonicalVersion { found: u8 },
     /// The encoding is truncated.
     #[error("layout is truncated: expected {wanted} more bytes, but only {left} remain")]
-    Short { wanted: usize, left: usize },
+    Truncated { wanted: usize, left: usize },
     /// Extra bytes follow the encoding.
     #[error("unexpected {bytes} trailing bytes after the layout")]
     Trailing { bytes: usize },
@@ -113,8 +123,10 @@ pub enum LayoutError {
     #[error("invalid mode {found} for keyspace {keyspace}: expected 0 (sloppy) or 1 (strict)")]
     Mode { keyspace: String, found: u8 },
     /// The compression byte is unknown.
-    #[error("invalid compression {found} for keyspace {keyspace}: expected 0 (off), 1 (lz4) or 2 \
-         (zstd)")]
+    #[error(
+        "invalid compression {found} for keyspace {keyspace}: expected 0 (off), 1 (lz4) or 2 \
+         (zstd)"
+    )]
     Compression { keyspace: String, found: u8 },
     /// The default or maximum TTL exceeds the supported limit.
     #[error("invalid TTL for keyspace {keyspace}: must be {WANTED}")]
@@ -129,23 +141,29 @@ pub enum LayoutError {
     )]
     Linearizable { keyspace: String, n: u8, majority: u8 },
     /// The key group separator is not an ASCII punctuation character.
-    #[error("the key group separator of keyspace {keyspace} must be one punctuation character, such \
-         as / or :")]
+    #[error(
+        "the key group separator of keyspace {keyspace} must be one punctuation character, such \
+         as / or :"
+    )]
     GroupBy { keyspace: String },
     /// The keyspace's ID happens to contain a key group or linearizable marker that does not match
     /// its settings.
     #[error("the name of keyspace {keyspace} maps to a reserved ID; choose another name")]
     KeyspaceIdReserved { keyspace: String },
     /// The conflict resolution byte is unknown.
-    #[error("invalid conflict policy {found} for keyspace {keyspace}: expected 0 (siblings), 1 \
-         (last-write-wins) or, since layout version 6, 2 (linearizable)")]
+    #[error(
+        "invalid conflict policy {found} for keyspace {keyspace}: expected 0 (siblings), 1 \
+         (last-write-wins) or, since layout version 6, 2 (linearizable)"
+    )]
     Conflicts { keyspace: String, found: u8 },
     /// The layout does not have exactly one table for each replication factor in use.
     #[error("the layout has partition tables for N={found:?}, but its keyspaces use N={wanted:?}")]
     Tables { found: Vec<u8>, wanted: Vec<u8> },
     /// A table row contains a duplicate slot or a slot without a member.
-    #[error("row {partition} of the partition table for N={n} contains a duplicate or unknown node: \
-         {row:?}")]
+    #[error(
+        "row {partition} of the partition table for N={n} contains a duplicate or unknown node: \
+         {row:?}"
+    )]
     Row { n: u8, partition: u32, row: Vec<u16> },
     /// The layouts to merge belong to different clusters.
     #[error("cannot merge layouts of different clusters: {ours} and {theirs}")]
@@ -155,7 +173,7 @@ pub enum LayoutError {
     NoSuchKeyspace { name: String },
     /// Two keyspaces have the same name, or one is listed as both live and dropped.
     #[error("keyspace `{name}` is listed twice, or as both live and dropped")]
-    KeyspaceTwice { name: String },
+    DuplicateKeyspace { name: String },
     /// The node to change or remove is not a member.
     #[error("node {uid} is not a cluster member")]
     NoSuchMember { uid: Uid },
@@ -167,7 +185,7 @@ pub enum LayoutError {
     Note { found: usize },
     /// A node is listed as both a member and removed.
     #[error("node {uid} is listed as both a member and removed")]
-    BothThereAndRemoved { uid: Uid },
+    MemberAlsoRemoved { uid: Uid },
     /// The partition table cannot be planned.
     #[error(transparent)]
     Plan(#[from] PlanError),

@@ -19,16 +19,16 @@ pub enum Mode {
 
 /// The policy for resolving concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Conflicts {
+pub enum ConflictPolicy {
     /// Concurrent writes are kept as siblings until a write whose context covers them replaces
     /// them.
     #[default]
     Siblings,
     /// The write with the latest timestamp wins.
-    Newest,
+    LastWriteWins,
     /// Writes are ordered by consensus and never conflict. The mode is strict, and R and W are
     /// majorities.
-    Never,
+    Linearizable,
 }
 
 /// A named set of keys with its own replication and storage settings.
@@ -47,7 +47,7 @@ pub struct Keyspace {
     /// The compression codec for values, or `None` to store them uncompressed.
     pub compression: Option<Codec>,
     /// The conflict resolution policy. It cannot be changed after creation.
-    pub conflicts: Conflicts,
+    pub conflicts: ConflictPolicy,
     /// The separator that ends the group prefix of each key, or `None` if keys are placed
     /// individually. It cannot be changed after creation.
     pub group_by: Option<u8>,
@@ -65,29 +65,33 @@ pub struct Keyspace {
     pub generation: u32,
     /// The keyspace's name at creation, if a merge renamed it to resolve a name conflict. See
     /// [`Layout::merge`](super::Layout::merge).
-    pub made_as: Option<String>,
+    pub original_name: Option<String>,
 }
 
 impl Keyspace {
     /// Returns the keyspace ID that is stored with each key.
     pub fn id(&self) -> KeyspaceId {
-        id_of_keyspace(self.first_name(), self.generation, (self.group_by, self.is_linearizable()))
+        compute_keyspace_id(
+            self.name_at_creation(),
+            self.generation,
+            (self.group_by, self.is_linearizable()),
+        )
     }
 
     /// Returns whether the keyspace uses consensus to order the writes to each key.
     pub fn is_linearizable(&self) -> bool {
-        self.conflicts == Conflicts::Never
+        self.conflicts == ConflictPolicy::Linearizable
     }
 
-    fn first_name(&self) -> &str {
-        self.made_as.as_ref().unwrap_or(&self.name)
+    fn name_at_creation(&self) -> &str {
+        self.original_name.as_ref().unwrap_or(&self.name)
     }
 
     /// Returns the TTL for a put that requests `requested_ms`, or the default TTL if it requests
     /// none. 0 means no expiry. Returns `None` if the TTL would exceed the keyspace's maximum.
-    pub fn ttl_of(&self, asked_ms: Option<u64>) -> Option<u64> {
-        let usual = if self.ttl_ms > 0 { self.ttl_ms } else { self.ttl_max_ms };
-        let ttl_ms = asked_ms.unwrap_or(usual);
+    pub fn effective_ttl(&self, requested_ms: Option<u64>) -> Option<u64> {
+        let default_ms = if self.ttl_ms > 0 { self.ttl_ms } else { self.ttl_max_ms };
+        let ttl_ms = requested_ms.unwrap_or(default_ms);
         let is_allowed = self.ttl_max_ms == 0 || (1..=self.ttl_max_ms).contains(&ttl_ms);
         is_allowed.then_some(ttl_ms)
     }
@@ -136,16 +140,16 @@ impl Keyspace {
 /// Computes a keyspace's ID. A recreated keyspace gets a different ID from the dropped one, so that
 /// leftover data of the old keyspace is never read as part of the new one, and new data is never
 /// cleaned up as a leftover.
-fn id_of_keyspace(
+fn compute_keyspace_id(
     name: &str,
     generation: u32,
     (group_by, is_linearizable): (Option<u8>, bool),
 ) -> KeyspaceId {
-    let anew = (generation > 0).then(|| format!("{name}\0{generation}")); // names cannot contain a zero byte
-    let name = anew.as_deref().unwrap_or(name);
+    let recreated = (generation > 0).then(|| format!("{name}\0{generation}")); // names cannot contain a zero byte
+    let name = recreated.as_deref().unwrap_or(name);
     match group_by.is_some() || is_linearizable {
-        false => KeyspaceId::of(name),
-        true => KeyspaceId::marked(name, group_by, is_linearizable),
+        false => KeyspaceId::from_name(name),
+        true => KeyspaceId::with_marker(name, group_by, is_linearizable),
     }
 }
 
@@ -157,7 +161,7 @@ fn is_separator(byte: u8) -> bool {
 
 /// The record of a dropped keyspace.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Dropped {
+pub(super) struct DroppedKeyspace {
     pub(super) name: String,
     pub(super) generation: u32,
     pub(super) group_by: Option<u8>,
@@ -166,13 +170,13 @@ pub(super) struct Dropped {
     pub(super) stamp: u64,
 }
 
-impl Dropped {
+impl DroppedKeyspace {
     pub(super) fn id(&self) -> KeyspaceId {
-        id_of_keyspace(&self.name, self.generation, (self.group_by, self.was_linearizable))
+        compute_keyspace_id(&self.name, self.generation, (self.group_by, self.was_linearizable))
     }
 
     pub(super) fn new(keyspace: Keyspace, stamp: u64) -> Self {
-        let name = keyspace.first_name().to_owned();
+        let name = keyspace.name_at_creation().to_owned();
         let (generation, group_by) = (keyspace.generation, keyspace.group_by);
         let was_linearizable = keyspace.is_linearizable();
         Self { name, generation, group_by, was_linearizable, stamp }

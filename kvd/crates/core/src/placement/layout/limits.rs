@@ -28,7 +28,7 @@ pub const KEYSPACES_MAX: usize = 256;
 /// The maximum number of keyspaces in a layout. It is higher than [`KEYSPACES_MAX`] because each
 /// side of a network partition may reach that limit, and the two heads would never converge if the
 /// merge failed. A merge above this limit does fail and requires operator intervention.
-pub const KEYSPACES_JOINED_MAX: usize = 4096;
+pub const KEYSPACES_MERGED_MAX: usize = 4096;
 
 /// The maximum length of a cluster, node, zone or keyspace name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -50,10 +50,10 @@ pub(super) const DEPTH_MAX: u64 = 1 << 48;
 pub(super) const VERSION: u8 = 6;
 
 /// The encoding version that adds last-write-wins keyspaces and the default TTL.
-pub(super) const VERSION_TERMS: u8 = 5;
+pub(super) const VERSION_LWW_TTL: u8 = 5;
 
 /// The encoding version that adds keyspace generations, for recreated keyspaces.
-pub(super) const VERSION_ANEW: u8 = 4;
+pub(super) const VERSION_GENERATIONS: u8 = 4;
 
 /// The encoding version that adds removed nodes, stamps, the zone spread and the note.
 pub(super) const VERSION_STAMPED: u8 = 3;

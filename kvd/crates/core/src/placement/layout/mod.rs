@@ -25,17 +25,17 @@ pub use crate::placement::member::{Member, WEIGHT_MAX};
 pub use crate::placement::table::Table;
 pub use change::Change;
 pub use error::LayoutError;
-pub use keyspace::{Conflicts, Keyspace, Mode};
+pub use keyspace::{ConflictPolicy, Keyspace, Mode};
 pub use limits::{
-    ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, KEYSPACES_JOINED_MAX, KEYSPACES_MAX, MEMBERS_MAX, N_MAX,
+    ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, MEMBERS_MAX, N_MAX,
     NAME_BYTES_MAX, NOTE_BYTES_MAX, PARENTS_MAX, PARTITION_BITS, PARTITION_BITS_MAX, REMOVED_MAX,
     VALUE_BYTES_MAX,
 };
-pub use name::is_name;
+pub use name::is_valid_name;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::planner::{self, Share};
-use keyspace::Dropped;
+use keyspace::DroppedKeyspace;
 use proto_base::token::Token;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,12 +44,12 @@ use std::collections::{BTreeMap, BTreeSet};
 const STAMP_FIRST: u64 = 1;
 
 /// The zone spread of layouts encoded before the field existed: use as many zones as are available.
-const SPREAD_OLD: (u8, u64) = (N_MAX, STAMP_FIRST);
+const LEGACY_SPREAD: (u8, u64) = (N_MAX, STAMP_FIRST);
 
 /// The record of a removed node. A removed node never rejoins; a host that returns joins as a new
 /// node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Removed {
+pub struct RemovedNode {
     /// The node's name when it was removed.
     pub name: String,
     /// The depth of the layout that removed the node.
@@ -77,10 +77,10 @@ pub struct Layout {
     /// The depth of the layout that last changed each member. Members with a stamp of 1 are
     /// omitted.
     stamps: BTreeMap<Uid, u64>,
-    removed: BTreeMap<Uid, Removed>,
+    removed: BTreeMap<Uid, RemovedNode>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     /// The keyspaces that have been dropped.
-    dropped: BTreeMap<KeyspaceId, Dropped>,
+    dropped: BTreeMap<KeyspaceId, DroppedKeyspace>,
     tables: BTreeMap<u8, Table>,
 }
 
@@ -122,13 +122,13 @@ impl Layout {
 
     /// Validates the layout and computes its ID.
     fn seal(mut self) -> Result<Self, LayoutError> {
-        self.check_facts()?;
+        self.check_metadata()?;
         self.check_tables()?;
-        self.id = id_of(&self.encode());
+        self.id = hash_layout(&self.encode());
         Ok(self)
     }
 
-    fn wanted_tables(&self) -> BTreeSet<u8> {
+    fn replication_factors(&self) -> BTreeSet<u8> {
         self.keyspaces.values().map(|keyspace| keyspace.n).collect()
     }
 
@@ -179,7 +179,7 @@ impl Layout {
     }
 
     /// Returns the nodes that have been removed.
-    pub fn removed(&self) -> &BTreeMap<Uid, Removed> {
+    pub fn removed(&self) -> &BTreeMap<Uid, RemovedNode> {
         &self.removed
     }
 
@@ -211,7 +211,7 @@ impl Layout {
     /// Returns the keyspace with the given name.
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         // Another name may hash to the same id.
-        let first = self.keyspace_by_id(KeyspaceId::of(name)).filter(|it| it.name == name);
+        let first = self.keyspace_by_id(KeyspaceId::from_name(name)).filter(|it| it.name == name);
         first.or_else(|| self.keyspaces.values().find(|it| it.name == name))
     }
 
@@ -222,7 +222,7 @@ impl Layout {
 
     /// Returns whether this layout differs from its parent `before` in nothing but member
     /// addresses.
-    pub fn differs_by_addresses(&self, before: &Self) -> bool {
+    pub fn differs_only_by_addresses(&self, before: &Self) -> bool {
         let elsewhere = |(now, was): (&Member, &Member)| {
             *now == Member { address: now.address.clone(), ..was.clone() }
         };
@@ -277,7 +277,7 @@ impl Layout {
 
     /// Returns the number of partitions that each slot should store: its share by weight, subject
     /// to the zone constraints. Panics under the same condition as [`Layout::row`].
-    pub fn fair_ratio(&self, n: u8) -> Vec<Share> {
+    pub fn fair_shares(&self, n: u8) -> Vec<Share> {
         let (n, bits) = (self.table(n).n(), self.partition_bits);
         let shares = planner::fair_shares(&self.members, n, bits, self.spread.0);
         shares.expect("a layout should have enough members for each of its tables")
@@ -288,7 +288,9 @@ impl Layout {
     }
 }
 
-fn id_of(bytes: &[u8]) -> LayoutId {
+fn hash_layout(bytes: &[u8]) -> LayoutId {
     let hash: [u8; 32] = Sha256::digest(bytes).into();
-    LayoutId::from_bytes(*hash.first_chunk().expect("a SHA-256 digest should have at least 16 bytes"))
+    LayoutId::from_bytes(
+        *hash.first_chunk().expect("a SHA-256 digest should have at least 16 bytes"),
+    )
 }

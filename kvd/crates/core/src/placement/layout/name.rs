@@ -4,20 +4,20 @@ use super::error::LayoutError;
 use super::limits::{ADDRESS_BYTES_MAX, NAME_BYTES_MAX};
 
 /// Returns whether `name` is a valid node, zone, keyspace or cluster name.
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed)
 }
 
 pub(super) fn check_name(what: &'static str, name: &str) -> Result<(), LayoutError> {
-    match is_name(name) {
+    match is_valid_name(name) {
         true => Ok(()),
         false => Err(LayoutError::Name { what, name: name.to_owned() }),
     }
 }
 
 /// Returns whether `address` has the form HOST:PORT. The host is not resolved.
-pub(super) fn is_address(address: &str) -> bool {
+pub(super) fn is_valid_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else {
         return false;
     };

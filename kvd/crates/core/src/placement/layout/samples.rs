@@ -1,7 +1,7 @@
 //! Sample layouts for the tests of this crate and of the crates that depend on it.
 
 use super::{
-    Change, Conflicts, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Member, Mode,
+    Change, ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Member, Mode,
     VALUE_BYTES_MAX,
 };
 use crate::id::Uid;
@@ -26,7 +26,7 @@ pub fn keyspace(name: &str, n: u8) -> Keyspace {
     let (r, w) = (n / 2 + 1, n / 2 + 1);
     let (name, mode) = (name.to_owned(), Mode::Sloppy);
     let value_bytes_max = VALUE_BYTES_MAX;
-    let (compression, conflicts) = (None, Conflicts::Siblings);
+    let (compression, conflicts) = (None, ConflictPolicy::Siblings);
     let (ttl_ms, stamp, generation) = (0, 0, 0);
     Keyspace {
         name,
@@ -42,19 +42,20 @@ pub fn keyspace(name: &str, n: u8) -> Keyspace {
         value_bytes_max,
         stamp,
         generation,
-        made_as: None,
+        original_name: None,
     }
 }
 
 /// Returns an initial layout whose default keyspace has N=3.
 pub fn layout(weights: &[u32], zones: usize) -> Layout {
     let default = keyspace(DEFAULT_KEYSPACE, 3);
-    Layout::genesis("test", members(weights, zones, 0), default).expect("the sample layout should be valid")
+    Layout::genesis("test", members(weights, zones, 0), default)
+        .expect("the sample layout should be valid")
 }
 
 impl Layout {
     /// Returns a child layout with an additional keyspace.
     pub fn with_keyspace(&self, keyspace: Keyspace) -> Result<Self, LayoutError> {
-        self.changed(&[Change::CreateKeyspace(keyspace)], Vec::new(), None)
+        self.with_changes(&[Change::CreateKeyspace(keyspace)], Vec::new(), None)
     }
 }

@@ -2,14 +2,14 @@
 
 use super::encoding::MAGIC;
 use super::limits::{VERSION, VERSION_PLAIN};
-use super::name::is_address;
+use super::name::is_valid_address;
 use super::samples::{keyspace, layout, members};
 use super::*;
 use crate::placement::table::EMPTY;
 use crate::value::Codec;
 use proptest::prelude::*;
 
-fn three() -> Layout {
+fn three_node_layout() -> Layout {
     layout(&[1, 2, 3], 3)
 }
 
@@ -17,22 +17,22 @@ fn genesis(members: Vec<Member>) -> Result<Layout, LayoutError> {
     Layout::genesis("test", members, keyspace(DEFAULT_KEYSPACE, 3))
 }
 
-fn with_default(change: impl FnOnce(&mut Keyspace)) -> String {
+fn error_with_default_keyspace(change: impl FnOnce(&mut Keyspace)) -> String {
     let mut default = keyspace(DEFAULT_KEYSPACE, 3);
     change(&mut default);
     let refused = Layout::genesis("test", members(&[1; 3], 1, 0), default);
     refused.unwrap_err().to_string()
 }
 
-fn with_first(change: impl FnOnce(&mut Member)) -> String {
+fn error_with_first_member(change: impl FnOnce(&mut Member)) -> String {
     let mut members = members(&[1; 3], 1, 0);
     change(&mut members[0]);
     genesis(members).unwrap_err().to_string()
 }
 
 /// Returns the layout as it would have been before the zone spread field existed.
-fn as_of_old(layout: Layout) -> Layout {
-    Layout { spread: SPREAD_OLD, ..layout }.seal().unwrap()
+fn with_legacy_spread(layout: Layout) -> Layout {
+    Layout { spread: LEGACY_SPREAD, ..layout }.seal().unwrap()
 }
 
 fn merged(a: &Layout, b: &Layout) -> Layout {
@@ -40,12 +40,12 @@ fn merged(a: &Layout, b: &Layout) -> Layout {
 }
 
 #[test]
-fn the_first_layout_is_whole() {
-    let layout = three();
+fn initial_layout_is_complete() {
+    let layout = three_node_layout();
     assert_eq!((layout.depth(), layout.parents()), (1, &[][..]));
     assert_eq!(layout.keyspace("default").unwrap().stamp, 1);
     assert_eq!(layout.copies(3), [256; 3]);
-    assert!(layout.fair_ratio(3).iter().all(|fair| fair.load_ppm(256) == 1_000_000));
+    assert!(layout.fair_shares(3).iter().all(|fair| fair.load_ppm(256) == 1_000_000));
     for (slot, member) in layout.members().iter().enumerate() {
         assert_eq!(layout.member(member.uid), Some(member));
         assert_eq!(layout.member_named(&member.name), Some(member));
@@ -64,20 +64,33 @@ fn the_order_in_which_members_are_given_does_not_matter() {
 }
 
 #[test]
-fn a_refusal_says_what_is_allowed() {
-    assert_eq!(with_default(|k| k.w = 4), "W=4 exceeds N=3 in keyspace default");
-    assert_eq!(with_default(|k| k.r = 4), "R=4 exceeds N=3 in keyspace default");
-    assert_eq!(with_default(|k| k.r = 0), "invalid R=0 for keyspace default: must be between 1 and N=3");
-    assert_eq!(with_default(|k| k.w = 0), "invalid W=0 for keyspace default: must be between 1 and N=3");
-    assert_eq!(with_default(|k| k.n = 8), "invalid N=8 for keyspace default: must be between 1 and 7");
+fn validation_errors_state_the_allowed_range() {
+    assert_eq!(error_with_default_keyspace(|k| k.w = 4), "W=4 exceeds N=3 in keyspace default");
+    assert_eq!(error_with_default_keyspace(|k| k.r = 4), "R=4 exceeds N=3 in keyspace default");
+    assert_eq!(
+        error_with_default_keyspace(|k| k.r = 0),
+        "invalid R=0 for keyspace default: must be between 1 and N=3"
+    );
+    assert_eq!(
+        error_with_default_keyspace(|k| k.w = 0),
+        "invalid W=0 for keyspace default: must be between 1 and N=3"
+    );
+    assert_eq!(
+        error_with_default_keyspace(|k| k.n = 8),
+        "invalid N=8 for keyspace default: must be between 1 and 7"
+    );
     let needs = "keyspace default with N=4 needs 4 nodes, but the cluster has 3";
-    assert_eq!(with_default(|k| k.n = 4), needs);
-    let limit = "invalid value size limit of 0 bytes for keyspace default: must be between 1 and 8388608";
-    assert_eq!(with_default(|k| k.value_bytes_max = 0), limit);
-    assert_eq!(with_default(|k| k.name = "x".into()), "the keyspace `default` is missing");
+    assert_eq!(error_with_default_keyspace(|k| k.n = 4), needs);
+    let limit =
+        "invalid value size limit of 0 bytes for keyspace default: must be between 1 and 8388608";
+    assert_eq!(error_with_default_keyspace(|k| k.value_bytes_max = 0), limit);
+    assert_eq!(
+        error_with_default_keyspace(|k| k.name = "x".into()),
+        "the keyspace `default` is missing"
+    );
     let name = "invalid keyspace name `a b`: must be 1 to 64 characters from A-Z a-z 0-9 . _ -";
-    assert_eq!(with_default(|k| k.name = "a b".into()), name);
-    assert_eq!(with_first(|m| m.weight = 0), {
+    assert_eq!(error_with_default_keyspace(|k| k.name = "a b".into()), name);
+    assert_eq!(error_with_first_member(|m| m.weight = 0), {
         let name = &members(&[1; 3], 1, 0)[0].name;
         format!("invalid weight 0 for node {name}: must be between 1 and 1000000")
     });
@@ -87,32 +100,32 @@ fn a_refusal_says_what_is_allowed() {
 }
 
 #[test]
-fn members_are_told_apart_by_uid_name_and_address() {
+fn members_must_have_unique_uid_name_and_address() {
     let all = members(&[1; 3], 1, 0);
     let last = all[2].clone();
-    let same_uid = with_first(|member| member.uid = last.uid);
+    let same_uid = error_with_first_member(|member| member.uid = last.uid);
     assert_eq!(same_uid, format!("two members have the same uid: {}", last.uid));
-    let same_name = with_first(|member| member.name = last.name.clone());
+    let same_name = error_with_first_member(|member| member.name = last.name.clone());
     assert_eq!(same_name, format!("two members have the same name: {}", last.name));
-    let same_address = with_first(|member| member.address = last.address.clone());
+    let same_address = error_with_first_member(|member| member.address = last.address.clone());
     assert_eq!(same_address, format!("two members have the same address: {}", last.address));
 }
 
 #[test]
 fn an_address_is_a_host_and_a_port() {
     for address in ["a:1", "node-1.example:7400", "10.0.0.1:65535", "[::1]:7400"] {
-        assert!(is_address(address), "{address}");
+        assert!(is_valid_address(address), "{address}");
     }
     let long = format!("{}:7400", "a".repeat(251));
     let bad = ["", "a", ":1", "a:", "a:0", "a:+1", "a:65536", "a b:1", "::1:7400", "[]:1", "é:1"];
     for address in bad.into_iter().chain([long.as_str()]) {
-        assert!(!is_address(address), "{address}");
+        assert!(!is_valid_address(address), "{address}");
     }
 }
 
 #[test]
-fn a_keyspace_more_is_a_child() {
-    let first = three();
+fn adding_a_keyspace_creates_a_child_layout() {
+    let first = three_node_layout();
     let child = first.with_keyspace(keyspace("logs", 2)).unwrap();
     assert_eq!((child.depth(), child.parents()), (2, &[first.id()][..]));
     assert_eq!(child.keyspace("logs").unwrap().stamp, 2);
@@ -124,9 +137,9 @@ fn a_keyspace_more_is_a_child() {
 }
 
 #[test]
-fn an_operator_stops_at_the_bound_of_keyspaces_but_a_join_does_not() {
+fn keyspace_limit_applies_to_creation_but_not_to_merges() {
     let fill = |side: &str| {
-        let mut layout = three();
+        let mut layout = three_node_layout();
         for i in 1..KEYSPACES_MAX {
             layout = layout.with_keyspace(keyspace(&format!("{side}{i}"), 3)).unwrap();
         }
@@ -141,8 +154,8 @@ fn an_operator_stops_at_the_bound_of_keyspaces_but_a_join_does_not() {
 }
 
 #[test]
-fn damage_is_refused_with_its_reason() {
-    let bytes = as_of_old(three()).encode();
+fn corrupt_encoding_is_rejected_with_a_specific_error() {
+    let bytes = with_legacy_spread(three_node_layout()).encode();
     let error = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = bytes.clone();
         change(&mut bytes);
@@ -152,7 +165,7 @@ fn damage_is_refused_with_its_reason() {
     assert_eq!(error(&|b| b[4] = 7), LayoutError::Version { found: 7 });
     assert_eq!(error(&|b| b[4] = 0), LayoutError::Version { found: 0 });
     assert_eq!(error(&|b| b.push(0)), LayoutError::Trailing { bytes: 1 });
-    assert!(matches!(error(&|b| b.truncate(b.len() - 1)), LayoutError::Short { .. }));
+    assert!(matches!(error(&|b| b.truncate(b.len() - 1)), LayoutError::Truncated { .. }));
     let depth_zero = LayoutError::Depth { depth: 0, parents: 0 };
     assert_eq!(error(&|b| b[13] = 0), depth_zero);
     let bits = 4 + 1 + 1 + 8 + 1 + "test".len();
@@ -170,20 +183,20 @@ fn damage_is_refused_with_its_reason() {
     assert!(matches!(nobody, LayoutError::Row { .. }), "{nobody}");
 }
 
-fn compressing(keyspace: Keyspace, number: usize) -> Keyspace {
+fn with_compression(keyspace: Keyspace, number: usize) -> Keyspace {
     let compression = [None, Some(Codec::Lz4), Some(Codec::Zstd)][number % 3];
     Keyspace { compression, ..keyspace }
 }
 
 #[test]
-fn only_what_needs_it_is_of_a_newer_version() {
-    let newest = three().with_keyspace(keyspace("k", 1)).unwrap();
+fn layout_uses_the_oldest_sufficient_version() {
+    let newest = three_node_layout().with_keyspace(keyspace("k", 1)).unwrap();
     assert_eq!(newest.encode()[4], 3, "the zone spread should require version 3");
-    let plain = as_of_old(newest);
+    let plain = with_legacy_spread(newest);
     assert_eq!(plain.encode()[4], 1);
     assert_eq!(Layout::decode(&plain.encode()).unwrap(), plain);
-    let lz4 = three().with_keyspace(compressing(keyspace("k", 1), 1)).unwrap();
-    let lz4 = as_of_old(lz4);
+    let lz4 = three_node_layout().with_keyspace(with_compression(keyspace("k", 1), 1)).unwrap();
+    let lz4 = with_legacy_spread(lz4);
     let mut bytes = lz4.encode();
     assert_eq!(bytes[4], 2);
     // Find the encoding of keyspace `k`: name, N, R, W and mode, followed by the compression byte.
@@ -192,13 +205,13 @@ fn only_what_needs_it_is_of_a_newer_version() {
     let unknown = LayoutError::Compression { keyspace: "k".into(), found: 3 };
     assert_eq!(Layout::decode(&bytes), Err(unknown));
     bytes[k + 6] = 0;
-    assert_eq!(Layout::decode(&bytes), Err(LayoutError::NeedlessVersion { found: 2 }));
+    assert_eq!(Layout::decode(&bytes), Err(LayoutError::NonCanonicalVersion { found: 2 }));
 }
 
 #[test]
-fn every_flipped_bit_is_refused_or_makes_another_id() {
-    let layout = three().with_keyspace(keyspace("k", 1)).unwrap();
-    let layout = layout.with_keyspace(compressing(keyspace("z", 1), 2)).unwrap();
+fn every_bit_flip_is_rejected_or_changes_the_id() {
+    let layout = three_node_layout().with_keyspace(keyspace("k", 1)).unwrap();
+    let layout = layout.with_keyspace(with_compression(keyspace("z", 1), 2)).unwrap();
     let mut bytes = layout.encode();
     for bit in 0..bytes.len() * 8 {
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -212,20 +225,20 @@ fn every_flipped_bit_is_refused_or_makes_another_id() {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded(
+    fn encoding_round_trips(
         weights in prop::collection::vec(1u32..=WEIGHT_MAX, 5..20),
         zones in 1usize..6,
         copies in prop::collection::vec(1u8..=5, 0..4),
     ) {
         let mut layout = layout(&weights, zones);
         for (i, &n) in copies.iter().enumerate() {
-            let mut keyspace = compressing(keyspace(&format!("k{i}"), n), i + usize::from(n));
+            let mut keyspace = with_compression(keyspace(&format!("k{i}"), n), i + usize::from(n));
             if i % 2 == 0 {
                 keyspace.mode = Mode::Strict;
                 keyspace.ttl_ms = u64::from(n) / 3;
             }
             if n % 4 == 0 {
-                keyspace.conflicts = Conflicts::Newest;
+                keyspace.conflicts = ConflictPolicy::LastWriteWins;
             }
             layout = layout.with_keyspace(keyspace).unwrap();
         }
@@ -235,7 +248,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         prop_assert!(Layout::decode(&bytes).is_err());
         for version in [VERSION_PLAIN, VERSION] {
             let headed = [&MAGIC[..], &[version, 0], &1u64.to_be_bytes(), &bytes].concat();
@@ -244,11 +257,11 @@ proptest! {
     }
 
     #[test]
-    fn damage_never_panics(
+    fn decoding_corrupt_bytes_never_panics(
         spots in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in any::<prop::sample::Index>(),
     ) {
-        let whole = three().with_keyspace(compressing(keyspace("k", 1), 1)).unwrap().encode();
+        let whole = three_node_layout().with_keyspace(with_compression(keyspace("k", 1), 1)).unwrap().encode();
         let mut bytes = whole.clone();
         for (spot, byte) in spots {
             *spot.get_mut(&mut bytes) = byte;
@@ -264,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_delta_tells_any_layout_to_who_has_another(
+    fn delta_round_trips_between_any_two_layouts(
         nodes in 3..40_usize,
         change in 0..4_u8,
         at in 0..40_usize,
@@ -278,9 +291,9 @@ proptest! {
             2 => Change::Set(Member { zone: "elsewhere".into(), ..of_it }),
             _ => Change::Set(Member { weight: 5, ..of_it }),
         };
-        let child = base.changed(&[child], b"a note".to_vec(), None).unwrap();
+        let child = base.with_changes(&[child], b"a note".to_vec(), None).unwrap();
         let (from, to) = if is_back { (&child, &base) } else { (&base, &child) };
-        let delta = to.delta(from);
+        let delta = to.encode_delta(from);
         prop_assert_eq!(&Layout::from_delta(from, &delta).unwrap(), to);
         for cut in 0..delta.len().min(64) {
             prop_assert!(Layout::from_delta(from, &delta[..cut]).is_err());
@@ -289,23 +302,23 @@ proptest! {
 }
 
 #[test]
-fn a_node_more_is_told_in_a_fraction_of_the_layout() {
+fn delta_for_an_added_node_is_small() {
     let base = layout(&vec![1; 200], 5);
     let new = members(&vec![1; 201], 5, 0).pop().unwrap();
     let new = Member { uid: Uid(7), name: "new".into(), address: "new:1".into(), ..new };
-    let child = base.changed(&[Change::Add(new)], Vec::new(), None).unwrap();
-    let (whole, delta) = (child.encode().len(), child.delta(&base).len());
+    let child = base.with_changes(&[Change::Add(new)], Vec::new(), None).unwrap();
+    let (whole, delta) = (child.encode().len(), child.encode_delta(&base).len());
     assert!(delta < whole / 20, "{delta} of {whole} bytes");
 }
 
 #[test]
-fn a_keyspace_made_anew_is_another() {
+fn recreated_keyspace_gets_a_new_id() {
     let with = |layout: &Layout| layout.with_keyspace(keyspace("logs", 2)).unwrap();
     let without = |layout: &Layout| {
         let id = layout.keyspace("logs").unwrap().id();
-        layout.changed(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
+        layout.with_changes(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
     };
-    let first = with(&three());
+    let first = with(&three_node_layout());
     let second = with(&without(&first));
     let third = with(&without(&second));
     let id = |layout: &Layout| layout.keyspace("logs").unwrap().id();
@@ -317,7 +330,7 @@ fn a_keyspace_made_anew_is_another() {
     let mut beside = first.clone();
     for r in [1, 2, 1, 2] {
         let tuned = Change::SetKeyspace(Keyspace { r, ..tuned.clone() });
-        beside = beside.changed(&[tuned], Vec::new(), None).unwrap();
+        beside = beside.with_changes(&[tuned], Vec::new(), None).unwrap();
     }
     let one = merged(&beside, &second);
     assert_eq!(id(&one), id(&second));
@@ -326,8 +339,8 @@ fn a_keyspace_made_anew_is_another() {
 }
 
 #[test]
-fn an_empty_place_stays_empty_in_other_slots() {
-    let layout = three();
+fn relabelling_preserves_empty_entries() {
+    let layout = three_node_layout();
     let two = &layout.members()[..2];
     let without = layout.tables()[&3].relabelled(layout.members(), two);
     assert!(without.row(0).contains(&EMPTY));
@@ -335,19 +348,19 @@ fn an_empty_place_stays_empty_in_other_slots() {
 }
 
 #[test]
-fn a_keyspace_that_goes_cannot_be_changed_too() {
-    let layout = three().with_keyspace(keyspace("logs", 2)).unwrap();
+fn dropped_keyspace_cannot_be_changed() {
+    let layout = three_node_layout().with_keyspace(keyspace("logs", 2)).unwrap();
     let logs = layout.keyspace("logs").unwrap().clone();
     let changes = [Change::DropKeyspace(logs.id()), Change::SetKeyspace(logs)];
-    let refused = layout.changed(&changes, Vec::new(), None).unwrap_err();
+    let refused = layout.with_changes(&changes, Vec::new(), None).unwrap_err();
     assert_eq!(refused, LayoutError::NoSuchKeyspace { name: "logs".into() });
 }
 
 #[test]
-fn of_two_keyspaces_made_under_one_name_both_stay() {
+fn merge_keeps_both_keyspaces_created_with_the_same_name() {
     let with = |group_by| {
         let events = Keyspace { group_by, ..keyspace("events", 2) };
-        three().with_keyspace(events).unwrap()
+        three_node_layout().with_keyspace(events).unwrap()
     };
     let (plain, grouped) = (with(None), with(Some(b'/')));
     let one = merged(&plain, &grouped);
@@ -356,10 +369,10 @@ fn of_two_keyspaces_made_under_one_name_both_stay() {
     let ids = |layout: &Layout| layout.keyspaces().keys().copied().collect::<BTreeSet<_>>();
     assert_eq!(ids(&one), &ids(&plain) | &ids(&grouped), "both keyspaces should survive the merge");
     let named = one.keyspace("events").unwrap().id();
-    let other = one.keyspaces().values().find(|it| it.made_as.is_some()).unwrap();
+    let other = one.keyspaces().values().find(|it| it.original_name.is_some()).unwrap();
     assert_ne!(other.id(), named);
     assert_eq!(other.name, format!("{:016x}", other.id().0));
     // The renamed keyspace can be dropped without affecting the other.
-    let dropped = one.changed(&[Change::DropKeyspace(other.id())], Vec::new(), None).unwrap();
+    let dropped = one.with_changes(&[Change::DropKeyspace(other.id())], Vec::new(), None).unwrap();
     assert_eq!(dropped.keyspaces().len(), 2);
 }

@@ -24,23 +24,23 @@ use std::collections::BTreeMap;
 /// The distance from a vertex to the nearest sink, ordered by moves and then by arcs. Counting arcs
 /// keeps a path from crossing zero-cost rows that other paths could use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Far {
+struct Distance {
     moves: u32,
     arcs: u32,
 }
 
-impl Far {
-    const END: Self = Self { moves: 0, arcs: 0 };
+impl Distance {
+    const SINK: Self = Self { moves: 0, arcs: 0 };
     /// The distance of a vertex from which no sink has been reached.
-    const NEVER: Self = Self { moves: u32::MAX, arcs: u32::MAX };
+    const INFINITE: Self = Self { moves: u32::MAX, arcs: u32::MAX };
 
     /// Returns the distance one arc farther from the sink, for an arc that costs `moves`.
-    fn before(self, moves: u32) -> Self {
+    fn plus_arc(self, moves: u32) -> Self {
         Self { moves: self.moves + moves, arcs: self.arcs + 1 }
     }
 
     /// Returns the distance one arc farther from the sink, for an arc that refunds a move.
-    fn before_back(self) -> Self {
+    fn plus_refund_arc(self) -> Self {
         debug_assert!(self.moves > 0, "a path to a sink must not have a negative cost");
         Self { moves: self.moves.saturating_sub(1), arcs: self.arcs + 1 }
     }
@@ -52,24 +52,22 @@ pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
     if !plan.lacking().any(|_| true) {
         return;
     }
-    let mut network = Network::of(plan);
-    while let Some((labels, moves)) = network.label(moves_max, false) {
-        if !network.block(&labels, moves) {
-            let all = network.label(moves_max, true);
-            let found = all.is_some_and(|(labels, moves)| network.block(&labels, moves));
+    let mut network = Network::new(plan);
+    while let Some((labels, moves)) = network.compute_labels(moves_max, false) {
+        if !network.apply_blocking_flow(&labels, moves) {
+            let all = network.compute_labels(moves_max, true);
+            let found =
+                all.is_some_and(|(labels, moves)| network.apply_blocking_flow(&labels, moves));
             assert!(found, "an exhaustive labelling must yield an augmenting path");
         }
     }
     let left = network.plan.lacking().count();
-    assert!(
-        left == 0 || moves_max < u32::MAX,
-        "targets within the caps must always be feasible"
-    );
+    assert!(left == 0 || moves_max < u32::MAX, "targets within the caps must always be feasible");
 }
 
 impl Plan<'_> {
     fn lacking(&self) -> impl Iterator<Item = usize> {
-        (0..self.members.len()).filter(|&slot| self.lacks(slot) > 0)
+        (0..self.members.len()).filter(|&slot| self.deficit(slot) > 0)
     }
 }
 
@@ -96,14 +94,14 @@ struct Network<'p, 'a> {
 }
 
 impl<'p, 'a> Network<'p, 'a> {
-    fn of(plan: &'p mut Plan<'a>) -> Self {
+    fn new(plan: &'p mut Plan<'a>) -> Self {
         let empty = vec![Vec::new(); plan.members.len()];
         let mut network = Self { plan, kept: empty.clone(), gained: empty.clone(), lost: empty };
         for partition in 0..network.plan.q {
-            for place in 0..network.plan.n {
-                let slot = network.plan.row(partition)[place];
+            for position in 0..network.plan.n {
+                let slot = network.plan.row(partition)[position];
                 if slot != EMPTY {
-                    network.note(partition, usize::from(slot));
+                    network.record_assignment(partition, usize::from(slot));
                 }
             }
             if let Some(previous) = network.plan.previous {
@@ -123,38 +121,38 @@ impl<'p, 'a> Network<'p, 'a> {
         slot < self.plan.members.len() && !self.plan.holds(partition, slot)
     }
 
-    fn note(&mut self, partition: usize, slot: usize) {
+    fn record_assignment(&mut self, partition: usize, slot: usize) {
         let before = self.plan.held_before(partition, slot);
         let list = if before { &mut self.kept } else { &mut self.gained };
         list[slot].push(partition as u32);
     }
 
     /// Returns whether `zone` is at its cap in the partition's row.
-    fn full(&self, partition: usize, zone: usize) -> bool {
+    fn is_zone_full(&self, partition: usize, zone: usize) -> bool {
         self.plan.copies_in(partition, zone) >= self.plan.zones.cap
     }
 
     /// Returns the part of the row that nodes of `zone` enter and leave.
     fn part(&self, partition: usize, zone: usize) -> u8 {
-        if !self.full(partition, zone) {
+        if !self.is_zone_full(partition, zone) {
             return 0;
         }
         let row = self.plan.row(partition).iter();
-        let of = |slot: u16| slot != EMPTY && self.plan.zones.of_node(usize::from(slot)) == zone;
+        let of = |slot: u16| slot != EMPTY && self.plan.zones.zone_of(usize::from(slot)) == zone;
         1 + row.take_while(|&&slot| !of(slot)).count() as u8
     }
 
     /// Returns the zone of a full part.
     fn zone_of(&self, partition: usize, part: u8) -> usize {
         let first = self.plan.row(partition)[usize::from(part) - 1];
-        self.plan.zones.of_node(usize::from(first))
+        self.plan.zones.zone_of(usize::from(first))
     }
 
-    fn is_hole(&self, partition: usize) -> bool {
+    fn has_hole(&self, partition: usize) -> bool {
         self.plan.row(partition).contains(&EMPTY)
     }
 
-    fn is_over(&self, slot: usize) -> bool {
+    fn is_overloaded(&self, slot: usize) -> bool {
         self.plan.load[slot] > self.plan.target[slot]
     }
 
@@ -164,26 +162,30 @@ impl<'p, 'a> Network<'p, 'a> {
     /// Unless the search is `exhaustive`, vertices at that node's distance are expanded only along
     /// arcs that refund a move. In rare cases, this leaves a label that was derived from one that
     /// has since been lowered.
-    fn label(&self, moves_max: u32, whole: bool) -> Option<(Labels, u32)> {
+    fn compute_labels(&self, moves_max: u32, exhaustive: bool) -> Option<(Labels, u32)> {
         let mut labels = Labels::new(self.plan);
-        for partition in (0..self.plan.q).filter(|&partition| self.is_hole(partition)) {
-            labels.lower_part(partition, 0, Far::END);
+        for partition in (0..self.plan.q).filter(|&partition| self.has_hole(partition)) {
+            labels.lower_part(partition, 0, Distance::SINK);
         }
-        for slot in (0..self.plan.members.len()).filter(|&slot| self.is_over(slot)) {
-            labels.lower_node(slot, Far::END);
+        for slot in (0..self.plan.members.len()).filter(|&slot| self.is_overloaded(slot)) {
+            labels.lower_node(slot, Distance::SINK);
         }
         let mut nearest = u32::MAX;
-        while let Some((far, vertex)) = labels.next()
-            && far.moves <= moves_max.min(nearest)
+        while let Some((distance, vertex)) = labels.next()
+            && distance.moves <= moves_max.min(nearest)
         {
             // Once a path is known, only equally short paths are useful, and those are mostly
             // reached by refunding a move. Paths with no moves have nothing to refund, so they are
             // searched fully.
-            let last = far.moves == nearest && nearest > 0 && !whole;
+            let last = distance.moves == nearest && nearest > 0 && !exhaustive;
             match vertex {
-                Vertex::Node(slot) => self.label_from_node(&mut labels, slot as usize, far, last),
+                Vertex::Node(slot) => {
+                    self.label_from_node(&mut labels, slot as usize, distance, last)
+                }
                 Vertex::Part(..) if last => {}
-                Vertex::Part(p, part) => self.label_from_part(&mut labels, p as usize, part, far),
+                Vertex::Part(p, part) => {
+                    self.label_from_part(&mut labels, p as usize, part, distance)
+                }
             }
             nearest = labels.nearest.moves;
         }
@@ -192,53 +194,60 @@ impl<'p, 'a> Network<'p, 'a> {
 
     /// Labels the parts that can displace `slot`. They have the same cost as `slot`, or one move
     /// less if displacing it refunds a move.
-    fn label_from_node(&self, labels: &mut Labels, slot: usize, far: Far, back_only: bool) {
-        let zone = self.plan.zones.of_node(slot);
-        let mut lower = |partitions: &[u32], label: fn(Far) -> Far| {
+    fn label_from_node(
+        &self,
+        labels: &mut Labels,
+        slot: usize,
+        distance: Distance,
+        back_only: bool,
+    ) {
+        let zone = self.plan.zones.zone_of(slot);
+        let mut lower = |partitions: &[u32], label: fn(Distance) -> Distance| {
             for partition in partitions.iter().map(|&partition| partition as usize) {
                 if self.plan.holds(partition, slot) {
-                    labels.lower_part(partition, self.part(partition, zone), label(far));
+                    labels.lower_part(partition, self.part(partition, zone), label(distance));
                 }
             }
         };
-        lower(&self.gained[slot], Far::before_back);
+        lower(&self.gained[slot], Distance::plus_refund_arc);
         if !back_only {
-            lower(&self.kept[slot], |far| far.before(0));
+            lower(&self.kept[slot], |distance| distance.plus_arc(0));
         }
     }
 
     /// Labels the vertices that lead to a part of a row. A node that enters it costs one more move,
     /// unless it stored the partition before. The open part leads to the full parts at no cost.
-    fn label_from_part(&self, labels: &mut Labels, partition: usize, part: u8, far: Far) {
+    fn label_from_part(&self, labels: &mut Labels, partition: usize, part: u8, distance: Distance) {
         if part > 0 {
-            labels.lower_part(partition, 0, far.before(0));
+            labels.lower_part(partition, 0, distance.plus_arc(0));
         }
         let only = (part > 0).then(|| self.zone_of(partition, part));
-        labels.reach(far, partition, part, only);
-        let enters = |zone| only.map_or_else(|| !self.full(partition, zone), |only| only == zone);
+        labels.record_part(distance, partition, part, only);
+        let enters =
+            |zone| only.map_or_else(|| !self.is_zone_full(partition, zone), |only| only == zone);
         let fits = |slot| !self.plan.holds(partition, slot);
-        labels.enter(far.before(1), only, enters, fits);
+        labels.lower_entering_nodes(distance.plus_arc(1), only, enters, fits);
         let Some(previous) = self.plan.previous else {
             return;
         };
         for &slot in previous.row(partition as u32) {
             let slot = usize::from(slot);
-            if self.is_lost(partition, slot) && enters(self.plan.zones.of_node(slot)) {
-                labels.lower_node(slot, far.before(0));
+            if self.is_lost(partition, slot) && enters(self.plan.zones.zone_of(slot)) {
+                labels.lower_node(slot, distance.plus_arc(0));
             }
         }
     }
 
     /// Applies row-disjoint shortest paths until none remain. Returns whether any path was found.
-    fn block(&mut self, labels: &Labels, moves: u32) -> bool {
-        let mut walk = Walk::new(self.plan, labels);
+    fn apply_blocking_flow(&mut self, labels: &Labels, moves: u32) -> bool {
+        let mut walk = PathSearch::new(self.plan, labels);
         let sources: Vec<usize> = self.plan.lacking().collect();
         for slot in sources.into_iter().filter(|&slot| labels.node[slot].moves == moves) {
-            while self.plan.lacks(slot) > 0
-                && let Some(path) = walk.path(self, slot)
+            while self.plan.deficit(slot) > 0
+                && let Some(path) = walk.find_path(self, slot)
             {
                 self.apply(&path);
-                walk.use_up(&path);
+                walk.mark_used(&path);
             }
         }
         walk.found
@@ -253,7 +262,7 @@ impl<'p, 'a> Network<'p, 'a> {
                 Vertex::Node(slot) => {
                     let slot = slot as usize;
                     if let Some(taker) = taker {
-                        self.place(at, self.plan.place_of(at, slot), taker);
+                        self.assign(at, self.plan.position_in_row(at, slot), taker);
                     }
                     taker = Some(slot);
                 }
@@ -263,14 +272,14 @@ impl<'p, 'a> Network<'p, 'a> {
         if let Some(Vertex::Part(..)) = path.last() {
             let hole = self.plan.row(at).iter().position(|&slot| slot == EMPTY);
             let hole = hole.expect("a path that ends in a row should end at a hole");
-            self.place(at, hole, taker.expect("a path should start at a node"));
+            self.assign(at, hole, taker.expect("a path should start at a node"));
         }
     }
 
-    fn place(&mut self, partition: usize, place: usize, slot: usize) {
-        let pushed = usize::from(self.plan.row(partition)[place]);
-        self.plan.set(partition, place, Some(slot));
-        self.note(partition, slot);
+    fn assign(&mut self, partition: usize, position: usize, slot: usize) {
+        let pushed = usize::from(self.plan.row(partition)[position]);
+        self.plan.set(partition, position, Some(slot));
+        self.record_assignment(partition, slot);
         if self.is_lost(partition, pushed) && self.plan.held_before(partition, pushed) {
             self.lost[pushed].push(partition as u32);
         }
@@ -280,28 +289,28 @@ impl<'p, 'a> Network<'p, 'a> {
 /// The distance of each vertex to the nearest sink. Distances are upper bounds until the search
 /// ends.
 struct Labels {
-    node: Vec<Far>,
+    node: Vec<Distance>,
     /// The labels of the parts, with n + 1 entries per row.
-    part: Vec<Far>,
+    part: Vec<Distance>,
     width: usize,
     /// The vertices still to be expanded, by distance.
-    buckets: BTreeMap<Far, Vec<Vertex>>,
+    buckets: BTreeMap<Distance, Vec<Vertex>>,
     /// The smallest label of any underloaded node.
-    nearest: Far,
+    nearest: Distance,
     lacking: Vec<bool>,
     /// The number of zones; `of_slot` gives the zone of each slot.
     zones: usize,
     of_slot: Vec<u16>,
     /// For each distance, the nodes that could still be lowered to it.
-    farther: BTreeMap<Far, Farther>,
+    farther: BTreeMap<Distance, UnlabelledNodes>,
     /// For each distance, the parts with that label: one list of open parts, then one list of full
     /// parts per zone.
-    reached: BTreeMap<Far, Vec<Vec<(u32, u8)>>>,
+    reached: BTreeMap<Distance, Vec<Vec<(u32, u8)>>>,
 }
 
 /// The nodes whose labels exceed a given distance, by zone. Almost any node of a zone can enter
 /// almost any row, so the first few rows label all of them except the nodes already in those rows.
-struct Farther {
+struct UnlabelledNodes {
     by_zone: Vec<Vec<u32>>,
     /// The zones that still have such nodes.
     zones: Vec<usize>,
@@ -311,12 +320,12 @@ impl Labels {
     fn new(plan: &Plan<'_>) -> Self {
         let nodes = plan.members.len();
         Self {
-            node: vec![Far::NEVER; nodes],
-            part: vec![Far::NEVER; plan.q * (plan.n + 1)],
+            node: vec![Distance::INFINITE; nodes],
+            part: vec![Distance::INFINITE; plan.q * (plan.n + 1)],
             width: plan.n + 1,
             buckets: BTreeMap::new(),
-            nearest: Far::NEVER,
-            lacking: (0..nodes).map(|slot| plan.lacks(slot) > 0).collect(),
+            nearest: Distance::INFINITE,
+            lacking: (0..nodes).map(|slot| plan.deficit(slot) > 0).collect(),
             zones: plan.zones.sizes.len(),
             of_slot: plan.zones.of_slot.clone(),
             farther: BTreeMap::new(),
@@ -328,7 +337,7 @@ impl Labels {
         partition * self.width + usize::from(part)
     }
 
-    fn lower_node(&mut self, slot: usize, label: Far) {
+    fn lower_node(&mut self, slot: usize, label: Distance) {
         if label < self.node[slot] {
             self.node[slot] = label;
             if self.lacking[slot] {
@@ -338,7 +347,7 @@ impl Labels {
         }
     }
 
-    fn lower_part(&mut self, partition: usize, part: u8, label: Far) {
+    fn lower_part(&mut self, partition: usize, part: u8, label: Distance) {
         let index = self.index(partition, part);
         if label < self.part[index] {
             self.part[index] = label;
@@ -347,10 +356,10 @@ impl Labels {
     }
 
     /// Pops the nearest vertex that has not been expanded with its current label.
-    fn next(&mut self) -> Option<(Far, Vertex)> {
+    fn next(&mut self) -> Option<(Distance, Vertex)> {
         loop {
             let mut bucket = self.buckets.first_entry()?;
-            let far = *bucket.key();
+            let distance = *bucket.key();
             let Some(vertex) = bucket.get_mut().pop() else {
                 bucket.remove();
                 continue;
@@ -359,24 +368,24 @@ impl Labels {
                 Vertex::Node(slot) => self.node[slot as usize],
                 Vertex::Part(partition, part) => self.part[self.index(partition as usize, part)],
             };
-            if label == far {
+            if label == distance {
                 return Some((label, vertex));
             }
         }
     }
 
     /// Records a part in the list for its distance. `zone` is set if the part is a full zone.
-    fn reach(&mut self, far: Far, partition: usize, part: u8, zone: Option<usize>) {
-        let lists = self.reached.entry(far).or_default();
+    fn record_part(&mut self, distance: Distance, partition: usize, part: u8, zone: Option<usize>) {
+        let lists = self.reached.entry(distance).or_default();
         lists.resize(self.zones + 1, Vec::new());
         lists[zone.map_or(0, |zone| zone + 1)].push((partition as u32, part));
     }
 
     /// Lowers to `label` every node that fits a row and belongs to a zone that may enter it. `only`
     /// is set if just one zone may enter.
-    fn enter(
+    fn lower_entering_nodes(
         &mut self,
-        label: Far,
+        label: Distance,
         only: Option<usize>,
         enters: impl Fn(usize) -> bool,
         fits: impl Fn(usize) -> bool,
@@ -404,19 +413,19 @@ impl Labels {
     }
 
     /// Returns all nodes whose labels exceed `label`.
-    fn farther(&self, label: Far) -> Farther {
+    fn farther(&self, label: Distance) -> UnlabelledNodes {
         let mut by_zone = vec![Vec::new(); self.zones];
         for (slot, &zone) in self.of_slot.iter().enumerate() {
             if self.node[slot] > label {
                 by_zone[usize::from(zone)].push(slot as u32);
             }
         }
-        Farther { by_zone, zones: (0..self.zones).collect() }
+        UnlabelledNodes { by_zone, zones: (0..self.zones).collect() }
     }
 }
 
 /// A depth-first search along the labels. A vertex that led to no path is not visited again.
-struct Walk<'l> {
+struct PathSearch<'l> {
     labels: &'l Labels,
     node_seen: Vec<bool>,
     part_seen: Vec<bool>,
@@ -424,7 +433,7 @@ struct Walk<'l> {
     row_used: Vec<bool>,
     /// The scan position in each list of [`Labels::reached`], keyed by distance, the zone of the
     /// scanning nodes, and list index.
-    cursors: BTreeMap<(Far, usize, usize), Cursor>,
+    cursors: BTreeMap<(Distance, usize, usize), Cursor>,
     /// Whether any path has been found.
     found: bool,
 }
@@ -447,12 +456,12 @@ struct Frame {
 }
 
 impl Frame {
-    fn at(vertex: Vertex) -> Self {
+    fn new(vertex: Vertex) -> Self {
         Self { vertex, step: 0, next: 0 }
     }
 }
 
-impl<'l> Walk<'l> {
+impl<'l> PathSearch<'l> {
     fn new(plan: &Plan<'_>, labels: &'l Labels) -> Self {
         Self {
             labels,
@@ -465,46 +474,48 @@ impl<'l> Walk<'l> {
     }
 
     /// Finds a shortest path from `slot` through unused rows and unvisited vertices.
-    fn path(&mut self, network: &Network<'_, '_>, slot: usize) -> Option<Vec<Vertex>> {
-        let mut way = vec![Frame::at(Vertex::Node(slot as u32))];
+    fn find_path(&mut self, network: &Network<'_, '_>, slot: usize) -> Option<Vec<Vertex>> {
+        let mut stack = vec![Frame::new(Vertex::Node(slot as u32))];
         if self.node_seen[slot] {
             return None;
         }
         self.node_seen[slot] = true;
-        while let Some(frame) = way.last_mut() {
+        while let Some(frame) = stack.last_mut() {
             let next = match frame.vertex {
-                Vertex::Node(slot) => self.entered(network, slot as usize, frame),
-                Vertex::Part(p, part) => self.pushed(network, p as usize, part, &mut frame.next),
+                Vertex::Node(slot) => self.next_entered_part(network, slot as usize, frame),
+                Vertex::Part(p, part) => {
+                    self.next_displaced(network, p as usize, part, &mut frame.next)
+                }
             };
             let Some(vertex) = next else {
-                way.pop();
+                stack.pop();
                 continue;
             };
-            way.push(Frame::at(vertex));
-            if self.see(network, vertex) {
-                return Some(way.into_iter().map(|frame| frame.vertex).collect());
+            stack.push(Frame::new(vertex));
+            if self.visit(network, vertex) {
+                return Some(stack.into_iter().map(|frame| frame.vertex).collect());
             }
         }
         None
     }
 
     /// Marks a vertex as visited and returns whether it is a sink.
-    fn see(&mut self, network: &Network<'_, '_>, vertex: Vertex) -> bool {
+    fn visit(&mut self, network: &Network<'_, '_>, vertex: Vertex) -> bool {
         match vertex {
             Vertex::Node(slot) => {
                 self.node_seen[slot as usize] = true;
-                network.is_over(slot as usize)
+                network.is_overloaded(slot as usize)
             }
             Vertex::Part(partition, part) => {
                 let index = self.labels.index(partition as usize, part);
                 self.part_seen[index] = true;
-                part == 0 && network.is_hole(partition as usize)
+                part == 0 && network.has_hole(partition as usize)
             }
         }
     }
 
     /// Marks a path as used. Later paths may pass through its nodes but not its rows.
-    fn use_up(&mut self, path: &[Vertex]) {
+    fn mark_used(&mut self, path: &[Vertex]) {
         self.found = true;
         for &vertex in path {
             match vertex {
@@ -515,20 +526,20 @@ impl<'l> Walk<'l> {
     }
 
     /// Returns the next part that a node can enter on a shortest path to a sink.
-    fn entered(
+    fn next_entered_part(
         &mut self,
         network: &Network<'_, '_>,
         slot: usize,
         frame: &mut Frame,
     ) -> Option<Vertex> {
-        let (label, zone) = (self.labels.node[slot], network.plan.zones.of_node(slot));
-        let back = Far { arcs: label.arcs.checked_sub(1)?, ..label };
+        let (label, zone) = (self.labels.node[slot], network.plan.zones.zone_of(slot));
+        let back = Distance { arcs: label.arcs.checked_sub(1)?, ..label };
         if frame.step == 0 {
             let lost = network.lost[slot].iter().skip(frame.next);
             for &partition in lost {
                 frame.next += 1;
                 let part = network.part(partition as usize, zone);
-                if self.open(partition as usize, part, back)
+                if self.is_usable(partition as usize, part, back)
                     && !network.plan.holds(partition as usize, slot)
                 {
                     return Some(Vertex::Part(partition, part));
@@ -536,10 +547,12 @@ impl<'l> Walk<'l> {
             }
             (frame.step, frame.next) = (1, 0);
         }
-        let next = Far { moves: label.moves.checked_sub(1)?, arcs: label.arcs.checked_sub(1)? };
+        let next =
+            Distance { moves: label.moves.checked_sub(1)?, arcs: label.arcs.checked_sub(1)? };
         while frame.step < 3 {
             let list = if frame.step == 1 { 0 } else { 1 + zone };
-            if let Some(vertex) = self.listed(network, slot, next, list, &mut frame.next) {
+            if let Some(vertex) = self.next_listed_part(network, slot, next, list, &mut frame.next)
+            {
                 return Some(vertex);
             }
             (frame.step, frame.next) = (frame.step + 1, 0);
@@ -549,23 +562,24 @@ impl<'l> Walk<'l> {
 
     /// Returns the next part in one list that a node fits. `tried` counts the previously skipped
     /// entries that this node has examined.
-    fn listed(
+    fn next_listed_part(
         &mut self,
         network: &Network<'_, '_>,
         slot: usize,
-        far: Far,
+        distance: Distance,
         list: usize,
         tried: &mut usize,
     ) -> Option<Vertex> {
-        let parts = self.labels.reached.get(&far)?.get(list)?;
-        let zone = network.plan.zones.of_node(slot);
-        let mut cursor = self.cursors.remove(&(far, zone, list)).unwrap_or_default();
+        let parts = self.labels.reached.get(&distance)?.get(list)?;
+        let zone = network.plan.zones.zone_of(slot);
+        let mut cursor = self.cursors.remove(&(distance, zone, list)).unwrap_or_default();
         let found = loop {
             let new = *tried == cursor.passed.len();
             let at = if new { cursor.next } else { cursor.passed[*tried] };
             let Some(&(row, part)) = parts.get(at) else { break None };
             let partition = row as usize;
-            let usable = self.open(partition, part, far) && network.part(partition, zone) == part;
+            let usable =
+                self.is_usable(partition, part, distance) && network.part(partition, zone) == part;
             let held = network.plan.holds(partition, slot);
             if new {
                 cursor.next += 1;
@@ -576,41 +590,41 @@ impl<'l> Walk<'l> {
                 break Some(Vertex::Part(row, part));
             }
         };
-        self.cursors.insert((far, zone, list), cursor);
+        self.cursors.insert((distance, zone, list), cursor);
         found
     }
 
     /// Returns whether a part has this label and is still unused and unvisited.
-    fn open(&self, partition: usize, part: u8, label: Far) -> bool {
+    fn is_usable(&self, partition: usize, part: u8, label: Distance) -> bool {
         let index = self.labels.index(partition, part);
         !self.row_used[partition] && !self.part_seen[index] && self.labels.part[index] == label
     }
 
     /// Returns the next vertex that can be displaced from a part on a shortest path to a sink.
-    fn pushed(
+    fn next_displaced(
         &self,
         network: &Network<'_, '_>,
         partition: usize,
         part: u8,
-        place: &mut usize,
+        position: &mut usize,
     ) -> Option<Vertex> {
         let label = self.labels.part[self.labels.index(partition, part)];
-        while let Some(&slot) = network.plan.row(partition).get(*place) {
-            *place += 1;
+        while let Some(&slot) = network.plan.row(partition).get(*position) {
+            *position += 1;
             if slot == EMPTY {
                 continue;
             }
             let slot = usize::from(slot);
-            let own = network.part(partition, network.plan.zones.of_node(slot));
+            let own = network.part(partition, network.plan.zones.zone_of(slot));
             if own != part {
-                let next = Far { arcs: label.arcs.checked_sub(1)?, ..label };
-                if part == 0 && self.open(partition, own, next) {
+                let next = Distance { arcs: label.arcs.checked_sub(1)?, ..label };
+                if part == 0 && self.is_usable(partition, own, next) {
                     return Some(Vertex::Part(partition as u32, own));
                 }
                 continue;
             }
             let back = u32::from(!network.plan.held_before(partition, slot));
-            let next = Far { moves: label.moves + back, arcs: label.arcs.checked_sub(1)? };
+            let next = Distance { moves: label.moves + back, arcs: label.arcs.checked_sub(1)? };
             if !self.node_seen[slot] && self.labels.node[slot] == next {
                 return Some(Vertex::Node(slot as u32));
             }

@@ -61,7 +61,7 @@ pub(super) struct Zones {
 impl Zones {
     /// Numbers the zones of `members` and computes the per-zone cap that makes a row of `n`
     /// replicas span `spread` zones, or all zones if there are fewer.
-    pub(super) fn of(members: &[Member], n: u8, spread: u8) -> Self {
+    pub(super) fn new(members: &[Member], n: u8, spread: u8) -> Self {
         let mut numbers: BTreeMap<&str, u16> =
             members.iter().map(|member| (member.zone.as_str(), 0)).collect();
         for (number, zone) in (0..).zip(numbers.values_mut()) {
@@ -84,29 +84,32 @@ impl Zones {
     }
 
     /// Returns the zone of a slot.
-    pub(super) fn of_node(&self, slot: usize) -> usize {
+    pub(super) fn zone_of(&self, slot: usize) -> usize {
         usize::from(self.of_slot[slot])
     }
 
     /// Returns the maximum number of replicas that `zone` can store when the ring has `q`
     /// partitions.
-    pub(super) fn room(&self, zone: usize, q: usize) -> usize {
+    pub(super) fn capacity(&self, zone: usize, q: usize) -> usize {
         self.cap.min(self.sizes[zone]) * q
     }
 }
 
 /// The level in the water-filling algorithm. A node's share is weight·num/den, capped at Q.
 #[derive(Clone, Copy)]
-struct Level {
+struct WaterLevel {
     num: u128,
     den: u128,
 }
 
-impl Level {
+impl WaterLevel {
     /// Returns the level at which nodes with these weights store `amount` replicas in total, with
     /// at most `q` each.
-    fn pour(amount: usize, mut weights: Vec<u32>, q: usize) -> Self {
-        assert!(amount <= q * weights.len(), "the amount must not exceed the nodes' total capacity");
+    fn fill(amount: usize, mut weights: Vec<u32>, q: usize) -> Self {
+        assert!(
+            amount <= q * weights.len(),
+            "the amount must not exceed the nodes' total capacity"
+        );
         weights.sort_unstable_by_key(|&weight| Reverse(weight));
         let (mut rest, q) = (amount as u128, q as u128);
         let mut open: u128 = weights.iter().map(|&weight| u128::from(weight)).sum();
@@ -126,7 +129,10 @@ impl Level {
 
     fn share(self, weight: u32, q: usize) -> Share {
         let num = (u128::from(weight) * self.num).min(q as u128 * self.den);
-        let fits = |value: u128| u64::try_from(value).expect("the share should fit in u64 because weights are at most 10^6");
+        let fits = |value: u128| {
+            u64::try_from(value)
+                .expect("the share should fit in u64 because weights are at most 10^6")
+        };
         Share { num: fits(num), den: fits(self.den) }
     }
 }
@@ -134,38 +140,39 @@ impl Level {
 /// Computes the shares by water-filling. Q·N replicas are distributed over all nodes. Zones that
 /// overflow are fixed at their capacity, and the rest is redistributed over the other zones until
 /// none overflows. Fixing a zone only raises the level, so a fixed zone stays fixed.
-pub(super) fn shares(zones: &Zones, members: &[Member], n: u8, bits: u32) -> Vec<Share> {
+pub(super) fn compute_shares(zones: &Zones, members: &[Member], n: u8, bits: u32) -> Vec<Share> {
     let q = 1_usize << bits;
     let mut weights = vec![Vec::new(); zones.sizes.len()];
     for (slot, member) in members.iter().enumerate() {
-        weights[zones.of_node(slot)].push(member.weight);
+        weights[zones.zone_of(slot)].push(member.weight);
     }
-    let mut levels: Vec<Option<Level>> = vec![None; weights.len()];
+    let mut levels: Vec<Option<WaterLevel>> = vec![None; weights.len()];
     let mut rest = usize::from(n) * q;
     let common = loop {
         let open = weights.iter().zip(&levels).filter(|(_, level)| level.is_none());
-        let level = Level::pour(rest, open.flat_map(|(weights, _)| weights.clone()).collect(), q);
+        let level =
+            WaterLevel::fill(rest, open.flat_map(|(weights, _)| weights.clone()).collect(), q);
         let before = rest;
         for (zone, closed) in levels.iter_mut().enumerate().filter(|(_, level)| level.is_none()) {
-            let room = zones.room(zone, q);
-            if overflows(level, &weights[zone], room, q) {
-                *closed = Some(Level::pour(room, weights[zone].clone(), q));
-                rest -= room;
+            let capacity = zones.capacity(zone, q);
+            if overflows(level, &weights[zone], capacity, q) {
+                *closed = Some(WaterLevel::fill(capacity, weights[zone].clone(), q));
+                rest -= capacity;
             }
         }
         if rest == before {
             break level;
         }
     };
-    let level_of = |slot| levels[zones.of_node(slot)].unwrap_or(common);
+    let level_of = |slot| levels[zones.zone_of(slot)].unwrap_or(common);
     let slots = members.iter().enumerate();
     slots.map(|(slot, member)| level_of(slot).share(member.weight, q)).collect()
 }
 
 /// Returns whether nodes with these weights would store more than `capacity` replicas in total at
 /// this level.
-fn overflows(level: Level, weights: &[u32], room: usize, q: usize) -> bool {
+fn overflows(level: WaterLevel, weights: &[u32], capacity: usize, q: usize) -> bool {
     let full = q as u128 * level.den;
     let held: u128 = weights.iter().map(|&w| (u128::from(w) * level.num).min(full)).sum();
-    held > room as u128 * level.den
+    held > capacity as u128 * level.den
 }

@@ -8,15 +8,15 @@ use proptest::prelude::*;
 
 const BITS: u32 = 8;
 /// A spread that uses all available zones.
-const WIDE: u8 = 7;
+const MAX_SPREAD: u8 = 7;
 
 /// Returns the maximum number of replicas of one partition in one zone.
 fn zone_cap(members: &[Member], n: u8, spread: u8) -> usize {
-    Zones::of(members, n, spread).cap
+    Zones::new(members, n, spread).cap
 }
 
-fn fresh(members: &[Member], n: u8) -> Table {
-    plan(None, members, n, BITS, WIDE).unwrap()
+fn plan_fresh(members: &[Member], n: u8) -> Table {
+    plan(None, members, n, BITS, MAX_SPREAD).unwrap()
 }
 
 fn loads(table: &Table, members: usize) -> Vec<u32> {
@@ -31,8 +31,8 @@ fn loads(table: &Table, members: usize) -> Vec<u32> {
 
 /// Checks a table's constraints independently of the planner, and returns the highest ratio of load
 /// to share in parts per million.
-fn worst(table: &Table, members: &[Member], n: u8) -> u64 {
-    let cap = zone_cap(members, n, WIDE);
+fn worst_load_ppm(table: &Table, members: &[Member], n: u8) -> u64 {
+    let cap = zone_cap(members, n, MAX_SPREAD);
     for partition in 0..table.partitions() {
         let row = table.row(partition as u32);
         assert_eq!(row.len(), usize::from(n));
@@ -43,33 +43,33 @@ fn worst(table: &Table, members: &[Member], n: u8) -> u64 {
             assert!(beside.count() <= cap, "{row:?}");
         }
     }
-    let fair = fair_shares(members, n, BITS, WIDE).unwrap();
+    let fair = fair_shares(members, n, BITS, MAX_SPREAD).unwrap();
     let loads = loads(table, members.len());
     loads.iter().zip(fair).map(|(&load, fair)| fair.load_ppm(load)).max().unwrap()
 }
 
-fn moved(before: &Table, after: &Table) -> usize {
+fn count_moves(before: &Table, after: &Table) -> usize {
     let rows = 0..before.partitions() as u32;
     rows.map(|p| after.row(p).iter().filter(|s| !before.row(p).contains(s)).count()).sum()
 }
 
 /// Asserts that the table is balanced after a change and that few replicas moved beyond the
 /// minimum.
-fn changes_little(from: &[Member], to: &[Member]) {
+fn assert_few_moves(from: &[Member], to: &[Member]) {
     // A different zone cap invalidates rows that were valid before.
     let few = from.len().min(to.len()) < 3;
-    if few || zone_cap(from, 3, WIDE) != zone_cap(to, 3, WIDE) {
+    if few || zone_cap(from, 3, MAX_SPREAD) != zone_cap(to, 3, MAX_SPREAD) {
         return;
     }
-    let before = fresh(from, 3).relabelled(from, to);
-    let after = plan(Some(&before), to, 3, BITS, WIDE).unwrap();
-    assert!(worst(&after, to, 3) <= 1_050_000);
+    let before = plan_fresh(from, 3).relabelled(from, to);
+    let after = plan(Some(&before), to, 3, BITS, MAX_SPREAD).unwrap();
+    assert!(worst_load_ppm(&after, to, 3) <= 1_050_000);
     let mut must = 0;
-    let fair = fair_shares(to, 3, BITS, WIDE).unwrap();
+    let fair = fair_shares(to, 3, BITS, MAX_SPREAD).unwrap();
     for (load, fair) in loads(&before, to.len()).into_iter().zip(fair) {
         must += fair.ceil().saturating_sub(u64::from(load)) as usize;
     }
-    let moved = moved(&before, &after);
+    let moved = count_moves(&before, &after);
     assert!(moved <= must + must / 2 + 16, "{moved} replicas moved, but only {must} had to");
 }
 
@@ -78,7 +78,7 @@ fn shares_of(weights: &[u32], zones: &[&str], n: u8) -> Vec<(u64, u64)> {
     for (member, zone) in members.iter_mut().zip(zones) {
         member.zone = (*zone).to_owned();
     }
-    let shares = fair_shares(&members, n, BITS, WIDE).unwrap();
+    let shares = fair_shares(&members, n, BITS, MAX_SPREAD).unwrap();
     shares.iter().map(|share| (share.floor(), share.ceil())).collect()
 }
 
@@ -100,27 +100,27 @@ fn shares_follow_weights_until_a_node_or_a_zone_is_full() {
 }
 
 #[test]
-fn a_zone_of_one_node_makes_the_others_take_more_copies() {
+fn single_node_zone_raises_the_zone_cap() {
     let mut cluster = members(&[1; 5], 1, 3);
     cluster[0].zone = "alone".into();
-    assert_eq!(zone_cap(&cluster, 5, WIDE), 4);
-    assert_eq!(worst(&fresh(&cluster, 5), &cluster, 5), 1_000_000);
+    assert_eq!(zone_cap(&cluster, 5, MAX_SPREAD), 4);
+    assert_eq!(worst_load_ppm(&plan_fresh(&cluster, 5), &cluster, 5), 1_000_000);
 }
 
 #[test]
-fn what_allows_no_table_is_refused() {
+fn invalid_parameters_are_rejected() {
     let cluster = members(&[1, 1], 1, 1);
-    let refused = |previous, n, bits| plan(previous, &cluster, n, bits, WIDE).unwrap_err();
+    let refused = |previous, n, bits| plan(previous, &cluster, n, bits, MAX_SPREAD).unwrap_err();
     assert_eq!(refused(None, 0, BITS), PlanError::NoCopies);
     assert_eq!(refused(None, 3, BITS), PlanError::TooFewMembers { n: 3, members: 2 });
     assert_eq!(refused(None, 1, 21), PlanError::Bits { bits: 21 });
-    let coarse = plan(None, &cluster, 1, 4, WIDE).unwrap();
+    let coarse = plan(None, &cluster, 1, 4, MAX_SPREAD).unwrap();
     let other = PlanError::PreviousPartitions { found: 16, expected: 256 };
     assert_eq!(refused(Some(&coarse), 1, BITS), other);
 }
 
 #[test]
-fn copies_touch_as_many_zones_as_asked_for() {
+fn replicas_span_the_requested_number_of_zones() {
     let cap = |zones, n, spread| zone_cap(&members(&[1; 10], zones, 1), n, spread);
     assert_eq!([1, 2, 3, 7].map(|spread| cap(5, 3, spread)), [3, 2, 1, 1]);
     assert_eq!([1, 2, 3, 7].map(|spread| cap(2, 3, spread)), [3, 2, 2, 2]);
@@ -132,34 +132,34 @@ fn copies_touch_as_many_zones_as_asked_for() {
 }
 
 #[test]
-fn a_lone_node_of_a_third_zone_is_warned_of() {
+fn single_node_in_a_third_zone_shows_as_imbalance() {
     let mut cluster = members(&[1; 12], 2, 1);
     cluster[0].zone = "new".into();
     // With a cap of two replicas per zone, all nodes store the same amount. With a cap of one, the
     // new node stores all 256 partitions although its share by weight is 64.
-    assert_eq!(fullest_ppm(&cluster, 3, BITS, 2).unwrap(), 1_000_000);
-    assert_eq!(fullest_ppm(&cluster, 3, BITS, 3).unwrap(), 4_000_000);
+    assert_eq!(max_imbalance_ppm(&cluster, 3, BITS, 2).unwrap(), 1_000_000);
+    assert_eq!(max_imbalance_ppm(&cluster, 3, BITS, 3).unwrap(), 4_000_000);
 }
 
 #[test]
-fn a_ring_is_cut_finer_as_the_cluster_grows() {
-    let grown = |members| bits_wanted(members, 3, 8);
+fn partition_count_grows_with_the_cluster() {
+    let grown = |members| required_partition_bits(members, 3, 8);
     assert_eq!([1, 12, 13, 24, 25, 48, 49].map(grown), [8, 8, 9, 9, 10, 10, 11]);
     assert_eq!([1_000, 10_000, 65_535].map(grown), [15, 18, 20]);
-    assert_eq!(bits_wanted(3, 3, 12), 12, "the partition count should never decrease");
-    assert_eq!(bits_wanted(65_535, 1, 8), BITS_MAX);
-    assert_eq!(bits_wanted(65_535, 1, 31), 31);
+    assert_eq!(required_partition_bits(3, 3, 12), 12, "the partition count should never decrease");
+    assert_eq!(required_partition_bits(65_535, 1, 8), BITS_MAX);
+    assert_eq!(required_partition_bits(65_535, 1, 31), 31);
 }
 
 #[test]
-fn a_hundred_nodes_are_fair() {
+fn cluster_of_100_nodes_is_balanced() {
     let weights: Vec<u32> = (0..100).map(|i| 1 + scramble(i) as u32 % 8).collect();
     for zones in [1, 3, 5, 100] {
         let cluster = members(&weights, zones, 11);
-        let table = fresh(&cluster, 3);
+        let table = plan_fresh(&cluster, 3);
         // The lightest node's share is about 1.6, so rounding dominates the imbalance.
-        assert!(worst(&table, &cluster, 3) < 1_700_000);
-        let fair = fair_shares(&cluster, 3, BITS, WIDE).unwrap();
+        assert!(worst_load_ppm(&table, &cluster, 3) < 1_700_000);
+        let fair = fair_shares(&cluster, 3, BITS, MAX_SPREAD).unwrap();
         for (load, fair) in loads(&table, 100).into_iter().zip(fair) {
             assert!((fair.floor()..=fair.ceil()).contains(&u64::from(load)));
         }
@@ -167,16 +167,16 @@ fn a_hundred_nodes_are_fair() {
 }
 
 #[test]
-fn a_plan_of_a_fair_table_moves_nothing() {
+fn replanning_a_balanced_table_moves_nothing() {
     let cluster = members(&[1, 5, 8, 2, 2, 7], 3, 5);
-    let table = fresh(&cluster, 3);
-    assert_eq!(plan(Some(&table), &cluster, 3, BITS, WIDE).unwrap(), table);
+    let table = plan_fresh(&cluster, 3);
+    assert_eq!(plan(Some(&table), &cluster, 3, BITS, MAX_SPREAD).unwrap(), table);
 }
 
 #[test]
-fn replicas_meet_many_others() {
+fn plan_produces_many_distinct_replica_sets() {
     let cluster = members(&[1, 1, 1, 1, 1, 1, 8, 8, 8, 8, 8, 8], 3, 2);
-    let table = fresh(&cluster, 3);
+    let table = plan_fresh(&cluster, 3);
     let mut sets: Vec<Vec<u16>> = (0..256).map(|p| table.row(p).to_vec()).collect();
     sets.iter_mut().for_each(|set| set.sort_unstable());
     sets.sort_unstable();
@@ -197,56 +197,56 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn any_small_cluster_is_fair_and_whole(cluster in clusters()) {
-        let table = fresh(&cluster, 3);
-        prop_assert!(worst(&table, &cluster, 3) <= 1_050_000);
-        prop_assert_eq!(&table, &fresh(&cluster, 3));
+    fn any_small_cluster_gets_a_valid_balanced_table(cluster in clusters()) {
+        let table = plan_fresh(&cluster, 3);
+        prop_assert!(worst_load_ppm(&table, &cluster, 3) <= 1_050_000);
+        prop_assert_eq!(&table, &plan_fresh(&cluster, 3));
     }
 
     #[test]
-    fn any_n_makes_a_whole_table(cluster in clusters(), n in 1u8..=7) {
+    fn any_replication_factor_gives_a_valid_table(cluster in clusters(), n in 1u8..=7) {
         let n = n.min(cluster.len() as u8);
-        worst(&fresh(&cluster, n), &cluster, n);
+        worst_load_ppm(&plan_fresh(&cluster, n), &cluster, n);
     }
 
     #[test]
-    fn shares_are_all_replicas(
+    fn shares_sum_to_the_total_replica_count(
         weights in prop::collection::vec(1u32..=1_000_000, 3..=40),
         zones in 1usize..=6,
     ) {
         let cluster = members(&weights, zones, 4);
         // The shares have no common denominator, so compare them in millionths of a replica,
         // rounded down.
-        let shares = fair_shares(&cluster, 3, BITS, WIDE).unwrap();
+        let shares = fair_shares(&cluster, 3, BITS, MAX_SPREAD).unwrap();
         let micro = |s: Share| 1_000_000 * u128::from(s.num) / u128::from(s.den);
         let sum: u128 = shares.iter().map(|&share| micro(share)).sum();
         let all = 3 * 256 * 1_000_000;
         prop_assert!((all - shares.len() as u128..=all).contains(&sum), "{}", sum);
-        worst(&fresh(&cluster, 3), &cluster, 3);
+        worst_load_ppm(&plan_fresh(&cluster, 3), &cluster, 3);
     }
 
     #[test]
     fn a_join_moves_about_the_share_of_the_new_node(cluster in clusters(), new in 0usize..12) {
         let mut fewer = cluster.clone();
         fewer.remove(new % cluster.len());
-        changes_little(&fewer, &cluster);
+        assert_few_moves(&fewer, &cluster);
     }
 
     #[test]
-    fn a_leave_moves_about_what_the_node_held(cluster in clusters(), old in 0usize..12) {
+    fn removing_a_node_moves_about_its_load(cluster in clusters(), old in 0usize..12) {
         let mut fewer = cluster.clone();
         fewer.remove(old % cluster.len());
-        changes_little(&cluster, &fewer);
+        assert_few_moves(&cluster, &fewer);
     }
 
     #[test]
-    fn a_weight_moves_about_what_it_changes(
+    fn weight_change_moves_about_the_difference_in_shares(
         cluster in clusters(),
         slot in 0usize..12,
         weight in 1u32..=8,
     ) {
         let mut other = cluster.clone();
         other[slot % cluster.len()].weight = weight;
-        changes_little(&cluster, &other);
+        assert_few_moves(&cluster, &other);
     }
 }

@@ -1,12 +1,13 @@
 //! Simulates histories of one key on three replicas that lose and delay messages. No version that a
 //! removed record covered may ever be live again, on any replica or in any hint.
 
-use super::{Report, may_forget};
+use super::{ExpiryReport, can_remove_expired};
 use crate::id::{Incarnation, RequestId};
 use crate::value::Value;
 use crate::version::hlc::{Counter, HybridClock};
 use crate::version::object::{
-    Action, Additions, Intent, Minter, Object, Outline, ReadCoverage, Record, ReplicaRead, Scope,
+    ContextScope, DotSource, Object, Outline, ReadCoverage, RecentIncrements, Record, ReplicaRead,
+    WriteAction, WriteIntent,
 };
 use crate::version::vector::{Actor, Clock};
 use rand::rngs::SmallRng;
@@ -46,14 +47,14 @@ struct Cluster {
     now_ms: u64,
     clock: HybridClock,
     copies: [Object; REPLICAS],
-    votes: [bool; REPLICAS],
+    eligible: [bool; REPLICAS],
     /// The probability that a write reaches another replica.
     delivery: f64,
     /// The two replicas that cannot reach each other.
     cut: [usize; 2],
     hints: Vec<Object>,
     /// A touch that has read the replicas and is not applied yet, and its coordinator.
-    pending_touch: Option<(usize, Intent)>,
+    pending_touch: Option<(usize, WriteIntent)>,
     /// A clock that covers all removed records.
     removed: Clock,
 }
@@ -66,7 +67,7 @@ impl Cluster {
             now_ms: 10 * TTL_MAX_MS,
             clock: HybridClock::resume(Counter::default()),
             copies: Default::default(),
-            votes: [true; REPLICAS],
+            eligible: [true; REPLICAS],
             delivery: [0.0, 0.0, 0.5][rng.random_range(0..3)],
             cut: [0, [0, 2][rng.random_range(0..2)]],
             hints: Vec::new(),
@@ -118,7 +119,7 @@ impl Cluster {
             }
             for at in 0..REPLICAS {
                 let responders = self.responders(at);
-                self.forget(at, &responders);
+                self.try_remove(at, &responders);
             }
             if self.has_resurrection() {
                 return true;
@@ -137,24 +138,29 @@ impl Cluster {
         if self.rng.random_bool(short_share) { TICK_MS } else { TTL_MAX_MS }
     }
 
-    fn intent(&mut self, action: Action, ttl_ms: u64, merged: Object) -> Intent {
+    fn intent(&mut self, action: WriteAction, ttl_ms: u64, merged: Object) -> WriteIntent {
         let record = Record {
             value: Some(Value::Plain("v".into())),
             request: RequestId(self.rng.random()),
             checksum: 0,
             rank: None,
-            ends_ms: Some(self.now_ms + ttl_ms),
+            expires_at_ms: Some(self.now_ms + ttl_ms),
         };
         let read = Some(Box::new(ReplicaRead { merged, coverage: ReadCoverage::Partial }));
-        Intent { action, uses_metadata: true, read, ..Intent::new(Some(Clock::new()), record) }
+        WriteIntent {
+            action,
+            uses_metadata: true,
+            read,
+            ..WriteIntent::new(Some(Clock::new()), record)
+        }
     }
 
-    fn minter(&mut self) -> Minter<'_> {
+    fn minter(&mut self) -> DotSource<'_> {
         let (now_ms, fresh_actor) = (self.now_ms, Actor(self.rng.random()));
-        Minter { incarnation: Incarnation(1), clock: &mut self.clock, now_ms, fresh_actor }
+        DotSource { incarnation: Incarnation(1), clock: &mut self.clock, now_ms, fresh_actor }
     }
 
-    fn coordinate(&mut self, at: usize, intent: &Intent) {
+    fn coordinate(&mut self, at: usize, intent: &WriteIntent) {
         let local = Some(self.copies[at].clone());
         let Ok(done) = Object::coordinate(local, intent, self.minter()) else { return };
         self.copies[at] = done.object;
@@ -165,12 +171,12 @@ impl Cluster {
         }
     }
 
-    fn reaches(&self, from: usize, to: usize) -> bool {
+    fn can_reach(&self, from: usize, to: usize) -> bool {
         from == to || (self.cut != [from, to] && self.cut != [to, from])
     }
 
     fn send(&mut self, from: usize, to: usize) {
-        if self.reaches(from, to) {
+        if self.can_reach(from, to) {
             self.copies[to].merge(&self.copies[from].clone());
         }
     }
@@ -180,37 +186,37 @@ impl Cluster {
         match self.rng.random_range(0..5) {
             0 => self.put(at, ttl_ms, None),
             1 => self.delete(at),
-            _ => self.put(at, ttl_ms, Some(Scope::Everything)),
+            _ => self.put(at, ttl_ms, Some(ContextScope::Everything)),
         }
     }
 
-    fn put(&mut self, at: usize, ttl_ms: u64, replaces: Option<Scope>) {
+    fn put(&mut self, at: usize, ttl_ms: u64, replaces: Option<ContextScope>) {
         let context = replaces.map(|scope| self.copies[at].context(scope)).unwrap_or_default();
-        let intent = self.intent(Action::Write, ttl_ms, Object::default());
-        self.coordinate(at, &Intent { context: Some(context), ..intent });
+        let intent = self.intent(WriteAction::Write, ttl_ms, Object::default());
+        self.coordinate(at, &WriteIntent { context: Some(context), ..intent });
     }
 
     fn put_everywhere(&mut self) {
         self.put(0, TTL_MAX_MS, None);
-        self.copies = [(); REPLICAS].map(|()| self.copies[0].clone().with_mine(None));
+        self.copies = [(); REPLICAS].map(|()| self.copies[0].clone().with_local_actor(None));
     }
 
     /// Deletes the visible values and leaves the expired ones.
     fn delete(&mut self, at: usize) {
-        let context = Some(self.copies[at].context(Scope::VisibleAt(self.now_ms)));
-        let intent = self.intent(Action::Write, 0, Object::default());
-        let record = Record { value: None, ends_ms: None, ..intent.record.clone() };
-        self.coordinate(at, &Intent { context, record, ..intent });
+        let context = Some(self.copies[at].context(ContextScope::VisibleAt(self.now_ms)));
+        let intent = self.intent(WriteAction::Write, 0, Object::default());
+        let record = Record { value: None, expires_at_ms: None, ..intent.record.clone() };
+        self.coordinate(at, &WriteIntent { context, record, ..intent });
     }
 
     /// Returns the replicas that respond to `at`. A slow coordinator may be missing from its own
     /// read.
     fn responders(&mut self, at: usize) -> Vec<usize> {
-        (0..REPLICAS).filter(|it| self.reaches(at, *it) && self.rng.random_bool(0.8)).collect()
+        (0..REPLICAS).filter(|it| self.can_reach(at, *it) && self.rng.random_bool(0.8)).collect()
     }
 
     fn start_touch(&mut self, at: usize, mut read: Vec<usize>, ttl_ms: u64) {
-        read.retain(|it| self.votes[*it]);
+        read.retain(|it| self.eligible[*it]);
         if 2 * read.len() <= REPLICAS && self.flaw != Some(Flaw::NoMajorityForTouch) {
             return;
         }
@@ -220,7 +226,7 @@ impl Cluster {
             read.iter().for_each(|it| _ = self.copies[*it].merge(&merged));
         }
         if merged.has_value(self.now_ms) || self.flaw == Some(Flaw::NoValueInRead) {
-            self.pending_touch = Some((at, self.intent(Action::Touch, ttl_ms, merged)));
+            self.pending_touch = Some((at, self.intent(WriteAction::Touch, ttl_ms, merged)));
         }
     }
 
@@ -242,42 +248,46 @@ impl Cluster {
     /// Wipes one replica at a time. It counts toward quorums again once it has caught up with all
     /// others.
     fn wipe_or_recover(&mut self, at: usize) {
-        if self.votes == [true; REPLICAS] {
-            (self.copies[at], self.votes[at]) = (Object::default(), false);
+        if self.eligible == [true; REPLICAS] {
+            (self.copies[at], self.eligible[at]) = (Object::default(), false);
             (self.hints, self.pending_touch) = (Vec::new(), None);
-        } else if !self.votes[at] && (0..REPLICAS).all(|from| self.reaches(from, at)) {
+        } else if !self.eligible[at] && (0..REPLICAS).all(|from| self.can_reach(from, at)) {
             (0..REPLICAS).for_each(|from| self.send(from, at));
-            self.votes[at] = true;
+            self.eligible[at] = true;
         }
     }
 
-    fn report(&self, from: usize) -> Report {
-        let outline = Outline::of(&self.copies[from]);
-        let ends_ms = outline.ends_ms().unwrap_or(u64::MAX);
+    fn report(&self, from: usize) -> ExpiryReport {
+        let outline = Outline::from_object(&self.copies[from]);
+        let expires_at_ms = outline.expires_at_ms().unwrap_or(u64::MAX);
         let horizon_ms = match self.flaw {
             _ if outline.clock().is_empty() => 0,
-            Some(Flaw::NoTouchedUntil) if !outline.has_tombstone() => ends_ms,
-            Some(Flaw::NoTombstones) => ends_ms.max(outline.metadata().touched_until_ms()),
+            Some(Flaw::NoTouchedUntil) if !outline.has_tombstone() => expires_at_ms,
+            Some(Flaw::NoTombstones) => expires_at_ms.max(outline.metadata().touched_until_ms()),
             _ => outline.horizon_ms(),
         };
-        Report { horizon_ms, votes: self.votes[from] || self.flaw == Some(Flaw::NoVotes) }
+        ExpiryReport {
+            horizon_ms,
+            is_eligible: self.eligible[from] || self.flaw == Some(Flaw::NoVotes),
+        }
     }
 
-    fn forget(&mut self, at: usize, responders: &[usize]) {
+    fn try_remove(&mut self, at: usize, responders: &[usize]) {
         if self.copies[at].clock().is_empty() || self.copies[at].has_value(self.now_ms) {
             return;
         }
         let others = responders.iter().copied().filter(|from| *from != at);
-        let mut reports: Vec<Report> = others.chain([at]).map(|from| self.report(from)).collect();
-        let nothing = Report { horizon_ms: 0, votes: true };
+        let mut reports: Vec<ExpiryReport> =
+            others.chain([at]).map(|from| self.report(from)).collect();
+        let nothing = ExpiryReport { horizon_ms: 0, is_eligible: true };
         match (self.flaw, reports.len()) {
             (Some(Flaw::NoMajorityOfReports), 1) | (Some(Flaw::NoLongerWait), 2) => {
                 reports.push(nothing);
             }
             _ => {}
         }
-        if may_forget(&reports, REPLICAS, TTL_MAX_MS, self.now_ms) {
-            self.removed.join(std::mem::take(&mut self.copies[at]).clock());
+        if can_remove_expired(&reports, REPLICAS, TTL_MAX_MS, self.now_ms) {
+            self.removed.merge(std::mem::take(&mut self.copies[at]).clock());
         }
     }
 }
@@ -314,16 +324,16 @@ fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
             cluster.delete(0);
         }
         (NoTombstones | NoValueInRead, _) => {}
-        (_, 0) => cluster.put(0, TICK_MS, Some(Scope::Everything)),
+        (_, 0) => cluster.put(0, TICK_MS, Some(ContextScope::Everything)),
         (NoLongerWait, 8) | (NoTouchedUntil, 20) => cluster.send(0, 1),
         (NoVotes, 20) => cluster.wipe_or_recover(1),
         _ => {}
     }
-    cluster.forget(0, if flaw == NoMajorityOfReports { &[] } else { &[1] });
+    cluster.try_remove(0, if flaw == NoMajorityOfReports { &[] } else { &[1] });
 }
 
 #[test]
-fn every_condition_is_needed() {
+fn omitting_any_condition_resurrects_a_value() {
     for flaw in [
         Flaw::NoMajorityOfReports,
         Flaw::NoLongerWait,
@@ -348,16 +358,17 @@ fn every_condition_is_needed() {
 }
 
 #[test]
-fn a_counter_with_a_reset_is_left_to_agreement() {
+fn counter_with_a_reset_is_removed_only_by_agreement() {
     let mut cluster = Cluster::new(0, None);
     let add = |cluster: &mut Cluster| {
-        let intent = cluster.intent(Action::Add(1), TTL_MAX_MS, Object::default());
+        let intent = cluster.intent(WriteAction::Add(1), TTL_MAX_MS, Object::default());
         let local = Some(cluster.copies[0].clone());
-        let done = Additions::default().coordinate(local, (&intent, 1), |_| 0, cluster.minter());
+        let done =
+            RecentIncrements::default().coordinate(local, (&intent, 1), |_| 0, cluster.minter());
         cluster.copies[0] = done.unwrap().object;
-        intent.record.ends_ms
+        intent.record.expires_at_ms
     };
     assert_eq!(add(&mut cluster), Some(cluster.report(0).horizon_ms));
-    cluster.put(0, TICK_MS, Some(Scope::Everything));
+    cluster.put(0, TICK_MS, Some(ContextScope::Everything));
     assert_eq!(cluster.report(0).horizon_ms, u64::MAX);
 }

@@ -3,10 +3,12 @@
 //! Until the cluster uses object metadata, a counter is one numeric sibling per actor, and its
 //! value is their sum. The first increment after that adopts those siblings into a typed counter.
 
-use super::counter::Window;
-use super::metadata::{NEVER, Touch};
+use super::counter::ExpiryWindow;
+use super::metadata::{NO_EXPIRY, Touch};
 use super::retire::FOLD_VERSION;
-use super::{Coordinated, Intent, Mine, Minter, Object, Record, WriteRefused, number};
+use super::{
+    AppliedWrite, DotSource, LocalActor, Object, Record, WriteIntent, WriteRejection, parse_integer,
+};
 use crate::id::{Incarnation, RequestId};
 use crate::value::Value;
 use crate::version::hlc::Counter;
@@ -16,14 +18,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The number of increments that a node tracks for deduplication, across all keys. A retry of an
 /// older one may count twice.
-const REMEMBERED_MAX: usize = 65_536;
+const TRACKED_MAX: usize = 65_536;
 
 /// The length of the longest 64-bit integer in decimal, including its sign.
 const DIGITS_MAX: usize = 20;
 
 /// The shard or sibling in which an increment was recorded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Holder {
+enum IncrementSlot {
     Shard(Actor),
     Sibling(Actor),
 }
@@ -32,74 +34,74 @@ enum Holder {
 /// shard stores only its last request ID, which on a busy counter has been replaced by the time a
 /// client retries.
 #[derive(Default, Debug)]
-pub struct Additions {
+pub struct RecentIncrements {
     /// The version that each increment created. The key is not needed, because an actor belongs to
     /// one key.
-    made: BTreeMap<(Holder, RequestId), Counter>,
+    versions: BTreeMap<(IncrementSlot, RequestId), Counter>,
     /// The keys of `versions`, oldest first.
-    order: VecDeque<(Holder, RequestId)>,
+    order: VecDeque<(IncrementSlot, RequestId)>,
 }
 
-impl Additions {
+impl RecentIncrements {
     /// Applies an increment to the coordinator's copy, `local`, unless that copy already includes
     /// it. `checksum` computes the checksum of a numeric sibling.
     pub fn coordinate(
         &mut self,
         local: Option<Object>,
-        (intent, by): (&Intent, i64),
+        (intent, delta): (&WriteIntent, i64),
         checksum: impl FnOnce(&[u8]) -> u32,
-        minter: Minter<'_>,
-    ) -> Result<Coordinated, WriteRefused> {
-        let object = intent.base(local);
-        self.note(&object); // the node may have restarted since the first attempt
-        if let Some(dot) = self.earlier_attempt((intent.record.request, by), &object) {
-            return Ok(Coordinated { object, dot, ceiling: None });
+        dot_source: DotSource<'_>,
+    ) -> Result<AppliedWrite, WriteRejection> {
+        let object = intent.base_object(local);
+        self.record_from(&object); // the node may have restarted since the first attempt
+        if let Some(dot) = self.earlier_attempt((intent.record.request, delta), &object) {
+            return Ok(AppliedWrite { object, dot, ceiling: None });
         }
-        let sum = object.wide_sum(minter.now_ms)?.saturating_add(by.into());
-        i64::try_from(sum).map_err(|_| WriteRefused::NoNumber)?;
+        let sum = object.wide_sum(dot_source.now_ms)?.saturating_add(delta.into());
+        i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
         let done = match intent.uses_metadata || object.metadata.has_counter() {
-            true => object.add_to_shard(intent, by, minter)?,
-            false => object.add_to_sibling((&intent.record, by), checksum, minter)?,
+            true => object.add_to_shard(intent, delta, dot_source)?,
+            false => object.add_to_sibling((&intent.record, delta), checksum, dot_source)?,
         };
-        self.note(&done.object);
+        self.record_from(&done.object);
         Ok(done)
     }
 
     /// Records the increments whose request IDs appear in a copy.
-    pub fn note(&mut self, copy: &Object) {
+    pub fn record_from(&mut self, copy: &Object) {
         let siblings = copy.siblings().iter().filter(|(_, record)| {
             let is_short = record.value.as_ref().is_some_and(|it| it.length() <= DIGITS_MAX);
-            is_short && record.rank.is_none() && number(record).is_some()
+            is_short && record.rank.is_none() && parse_integer(record).is_some()
         });
-        let siblings =
-            siblings.map(|(dot, it)| ((Holder::Sibling(dot.actor), it.request), dot.counter));
+        let siblings = siblings
+            .map(|(dot, it)| ((IncrementSlot::Sibling(dot.actor), it.request), dot.counter));
         let shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
         // A shard that was folded, or is known only from a reset, has no request ID.
         let shards = shards.filter(|(_, shard)| shard.head.latest.version > FOLD_VERSION);
         let shards = shards.map(|(actor, shard)| {
-            ((Holder::Shard(*actor), shard.head.request), shard.head.latest.version)
+            ((IncrementSlot::Shard(*actor), shard.head.request), shard.head.latest.version)
         });
         for (name, version) in siblings.chain(shards) {
-            if self.made.insert(name, version).is_none() {
+            if self.versions.insert(name, version).is_none() {
                 self.order.push_back(name);
             }
         }
-        for oldest in self.order.drain(..self.order.len().saturating_sub(REMEMBERED_MAX)) {
-            self.made.remove(&oldest);
+        for oldest in self.order.drain(..self.order.len().saturating_sub(TRACKED_MAX)) {
+            self.versions.remove(&oldest);
         }
     }
 
     /// Returns the dot of this request, if `copy` already includes it.
-    fn earlier_attempt(&self, (request, by): (RequestId, i64), copy: &Object) -> Option<Dot> {
-        let made = |holder, request| self.made.get(&(holder, request)).copied();
+    fn earlier_attempt(&self, (request, delta): (RequestId, i64), copy: &Object) -> Option<Dot> {
+        let made = |holder, request| self.versions.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
         let in_shard = shards.find_map(|(&actor, shard)| {
-            let counter = made(Holder::Shard(actor), with_amount(request, by))?;
+            let counter = made(IncrementSlot::Shard(actor), shard_request_id(request, delta))?;
             (counter <= shard.version()).then_some(Dot { actor, counter })
         });
         let in_sibling = |&actor: &Actor| {
-            let made = |request| made(Holder::Sibling(actor), request);
-            let counter = made(request).or_else(|| made(in_part_of(actor, request)))?;
+            let made = |request| made(IncrementSlot::Sibling(actor), request);
+            let counter = made(request).or_else(|| made(sibling_request_id(actor, request)))?;
             Some(Dot { actor, counter }).filter(|dot| copy.clock().covers(*dot))
         };
         in_shard.or_else(|| copy.clock().upto().keys().find_map(in_sibling))
@@ -108,46 +110,47 @@ impl Additions {
 
 /// Returns the ID that a shard stores for an increment. A request that reuses an ID with a
 /// different amount counts as a new request.
-fn with_amount(request: RequestId, by: i64) -> RequestId {
+fn shard_request_id(request: RequestId, delta: i64) -> RequestId {
     // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
     const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
-    RequestId(request.0 ^ (by as u128).wrapping_mul(SPREAD))
+    RequestId(request.0 ^ (delta as u128).wrapping_mul(SPREAD))
 }
 
 /// Returns the request ID for a sibling that sums several increments. Equal values with the same
 /// request ID are returned as one value. If two replicas used the same ID, a retry that made their
 /// siblings equal would therefore hide one of them.
-fn in_part_of(actor: Actor, request: RequestId) -> RequestId {
+fn sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }
 
 impl Object {
     fn add_to_shard(
         mut self,
-        intent: &Intent,
-        by: i64,
-        minter: Minter<'_>,
-    ) -> Result<Coordinated, WriteRefused> {
-        let now_ms = minter.now_ms;
-        self.remove_dead(intent, now_ms)?;
+        intent: &WriteIntent,
+        delta: i64,
+        dot_source: DotSource<'_>,
+    ) -> Result<AppliedWrite, WriteRejection> {
+        let now_ms = dot_source.now_ms;
+        self.remove_tombstones_and_expired(intent, now_ms)?;
         if self.live_parts(now_ms).is_none() {
-            self.metadata.counter_mut().open(now_ms);
+            self.metadata.counter_mut().open_window(now_ms);
         }
         self.adopt_siblings(now_ms);
         let window = self.parts().window();
-        let seen = self.clock.newest();
-        let (dot, ceiling) = self.mint(minter, seen);
+        let seen = self.clock.max_counter();
+        let (dot, ceiling) = self.next_dot(dot_source, seen);
         let counter = self.metadata.counter_mut();
-        let ends_ms = counter.after_opening(intent.record.ends_ms.unwrap_or(NEVER));
-        let window = window.unwrap_or(Window { ends_ms, opened_ms: counter.opened_ms });
-        counter.add(dot, by, with_amount(intent.record.request, by), window);
+        let expires_at_ms = counter.clamp_expiry(intent.record.expires_at_ms.unwrap_or(NO_EXPIRY));
+        let window = window.unwrap_or(ExpiryWindow { expires_at_ms, opened_ms: counter.opened_ms });
+        counter.add(dot, delta, shard_request_id(intent.record.request, delta), window);
         self.clock.advance(dot);
-        Ok(Coordinated { object: self, dot, ceiling })
+        Ok(AppliedWrite { object: self, dot, ceiling })
     }
 
     /// Makes the live siblings, which must be numeric, part of the counter.
     fn adopt_siblings(&mut self, now_ms: u64) {
-        let adopted = self.live(now_ms).into_iter().map(|(dot, it)| (dot, self.ends_ms(dot, it)));
+        let adopted =
+            self.live(now_ms).into_iter().map(|(dot, it)| (dot, self.expires_at_ms(dot, it)));
         let adopted: BTreeMap<Dot, u64> = adopted.collect();
         // Other attempts of the same put are not in `live`. They must be neither counted nor
         // returned in addition to the sum.
@@ -158,51 +161,57 @@ impl Object {
         for (dot, written_ms) in adopted {
             let counter = self.metadata.counter_mut();
             counter.adopted.insert(dot);
-            let ends_ms = counter.after_opening(written_ms);
-            if ends_ms != written_ms {
-                self.touch_siblings(vec![dot], Touch { stamp: self.next_stamp(now_ms), ends_ms });
+            let expires_at_ms = counter.clamp_expiry(written_ms);
+            if expires_at_ms != written_ms {
+                self.touch_siblings(
+                    vec![dot],
+                    Touch { stamp: self.next_stamp(now_ms), expires_at_ms },
+                );
             }
         }
     }
 
     fn add_to_sibling(
         self,
-        (asked, by): (&Record, i64),
+        (template, delta): (&Record, i64),
         checksum: impl FnOnce(&[u8]) -> u32,
-        minter: Minter<'_>,
-    ) -> Result<Coordinated, WriteRefused> {
-        let (context, number, request) = match self.own_sibling(minter.incarnation, minter.now_ms) {
+        dot_source: DotSource<'_>,
+    ) -> Result<AppliedWrite, WriteRejection> {
+        let (context, number, request) = match self
+            .own_sibling(dot_source.incarnation, dot_source.now_ms)
+        {
             Some((dot, number)) => {
-                let number = number.checked_add(by).ok_or(WriteRefused::NoNumber)?;
-                (Clock::of_dots([dot]), number, in_part_of(dot.actor, asked.request))
+                let number = number.checked_add(delta).ok_or(WriteRejection::NotANumber)?;
+                (Clock::from_dots([dot]), number, sibling_request_id(dot.actor, template.request))
             }
-            None => (Clock::new(), by, asked.request),
+            None => (Clock::new(), delta, template.request),
         };
         let text = Bytes::from(number.to_string());
         let (checksum, value) = (checksum(&text), Some(Value::Plain(text)));
-        let record = Record { value, request, checksum, ..asked.clone() };
-        Self::coordinate(Some(self), &Intent::new(Some(context), record), minter)
+        let record = Record { value, request, checksum, ..template.clone() };
+        Self::coordinate(Some(self), &WriteIntent::new(Some(context), record), dot_source)
     }
 
     /// Returns the numeric sibling that this replica wrote last in this incarnation.
     fn own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
-        let Mine { actor, .. } = self.mine().filter(|mine| mine.incarnation == incarnation)?;
+        let LocalActor { actor, .. } =
+            self.local_actor().filter(|mine| mine.incarnation == incarnation)?;
         let own = self.live_siblings(now_ms).filter(|(dot, _)| dot.actor == actor);
         let (dot, record) = own.last()?;
-        Some((dot, number(record)?))
+        Some((dot, parse_integer(record)?))
     }
 
     /// Returns the sum of the counter and all other values, or 0 if the key has none. Fails if a
     /// value or the sum is not a 64-bit integer.
-    pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRefused> {
-        i64::try_from(self.wide_sum(now_ms)?).map_err(|_| WriteRefused::NoNumber)
+    pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRejection> {
+        i64::try_from(self.wide_sum(now_ms)?).map_err(|_| WriteRejection::NotANumber)
     }
 
-    fn wide_sum(&self, now_ms: u64) -> Result<i128, WriteRefused> {
+    fn wide_sum(&self, now_ms: u64) -> Result<i128, WriteRejection> {
         let counted = self.live_parts(now_ms).map_or(0, |parts| parts.sum());
-        let mut numbers = self.live(now_ms).into_iter().map(|(_, record)| number(record));
+        let mut numbers = self.live(now_ms).into_iter().map(|(_, record)| parse_integer(record));
         let sum = numbers.try_fold(counted, |sum, number| sum.checked_add(number?.into()));
-        sum.ok_or(WriteRefused::NoNumber)
+        sum.ok_or(WriteRejection::NotANumber)
     }
 }
 
@@ -216,7 +225,7 @@ mod tests {
         copy: Object,
         clock: HybridClock,
         incarnation: Incarnation,
-        additions: Additions,
+        increments: RecentIncrements,
     }
 
     impl Replica {
@@ -225,90 +234,106 @@ mod tests {
                 copy: Object::default(),
                 clock: HybridClock::resume(Counter::at_ms(number as u64)),
                 incarnation: Incarnation(number),
-                additions: Additions::default(),
+                increments: RecentIncrements::default(),
             }
         }
 
         /// Applies an increment and returns the sum on this replica.
-        fn add(&mut self, by: i64, request: u128) -> Result<i64, WriteRefused> {
+        fn add(&mut self, delta: i64, request: u128) -> Result<i64, WriteRejection> {
             let request = RequestId(request);
-            let asked = Record { value: None, request, checksum: 0, rank: None, ends_ms: None };
-            let asked = Intent::new(None, asked);
+            let template =
+                Record { value: None, request, checksum: 0, rank: None, expires_at_ms: None };
+            let template = WriteIntent::new(None, template);
             let fresh_actor = Actor(self.incarnation.0 as u64);
             let incarnation = self.incarnation;
-            let minter = Minter { incarnation, clock: &mut self.clock, now_ms: 1, fresh_actor };
+            let dot_source =
+                DotSource { incarnation, clock: &mut self.clock, now_ms: 1, fresh_actor };
             let copy = Some(self.copy.clone());
-            self.copy =
-                self.additions.coordinate(copy, (&asked, by), crc32fast::hash, minter)?.object;
+            self.copy = self
+                .increments
+                .coordinate(copy, (&template, delta), crc32fast::hash, dot_source)?
+                .object;
             self.copy.sum(1)
         }
 
-        fn hear(&mut self, theirs: &Object) {
-            self.additions.note(theirs);
+        fn merge_from(&mut self, theirs: &Object) {
+            self.increments.record_from(theirs);
             self.copy.merge(theirs);
         }
     }
 
     #[test]
-    fn a_retry_that_leaves_two_parts_equal_hides_neither() {
+    fn retry_that_makes_two_siblings_equal_hides_neither() {
         let [mut one, mut other] = [1, 2].map(Replica::new);
         assert_eq!((one.add(100, 1), other.add(100, 2)), (Ok(100), Ok(100)));
         assert_eq!((one.add(1, 3), other.add(1, 3)), (Ok(101), Ok(101)));
-        one.hear(&other.copy);
-        assert_eq!(one.copy.sum(1), Ok(202), "both attempts should count because neither replica saw the other");
+        one.merge_from(&other.copy);
+        assert_eq!(
+            one.copy.sum(1),
+            Ok(202),
+            "both attempts should count because neither replica saw the other"
+        );
     }
 
     #[test]
-    fn a_retry_counts_once_where_the_first_try_was_heard_of() {
+    fn retry_counts_once_on_replicas_that_saw_the_first_attempt() {
         let [mut one, mut other] = [1, 2].map(Replica::new);
         for request in 1..=5 {
             one.add(1, request).unwrap();
-            other.hear(&one.copy);
+            other.merge_from(&one.copy);
         }
         for request in 1..=5 {
             assert_eq!((one.add(1, request), other.add(1, request)), (Ok(5), Ok(5)));
         }
-        other.additions = Additions::default();
-        assert_eq!(other.add(1, 5), Ok(5), "the last increment should be deduplicated after a restart");
+        other.increments = RecentIncrements::default();
+        assert_eq!(
+            other.add(1, 5),
+            Ok(5),
+            "the last increment should be deduplicated after a restart"
+        );
         other.copy = Object::default();
-        assert_eq!(other.add(1, 5), Ok(1), "the increment should be applied again after the copy is lost");
+        assert_eq!(
+            other.add(1, 5),
+            Ok(1),
+            "the increment should be applied again after the copy is lost"
+        );
     }
 
     #[test]
-    fn the_oldest_additions_are_forgotten() {
-        let (mut one, all) = (Replica::new(1), REMEMBERED_MAX as i64 + 1);
+    fn oldest_increments_are_evicted() {
+        let (mut one, all) = (Replica::new(1), TRACKED_MAX as i64 + 1);
         (1..=all).for_each(|request| _ = one.add(1, request as u128));
-        assert_eq!(one.additions.made.len(), REMEMBERED_MAX);
+        assert_eq!(one.increments.versions.len(), TRACKED_MAX);
         assert_eq!((one.add(1, 2), one.add(1, 1)), (Ok(all), Ok(all + 1)));
     }
 
     #[test]
-    fn a_sum_that_would_be_too_large_is_refused_though_the_part_is_not() {
+    fn overflow_of_the_total_is_rejected_even_if_the_local_part_fits() {
         let [mut one, mut other] = [1, 2].map(Replica::new);
         one.add(i64::MAX, 1).unwrap();
-        other.hear(&one.copy);
-        assert_eq!(other.add(1, 2), Err(WriteRefused::NoNumber));
+        other.merge_from(&one.copy);
+        assert_eq!(other.add(1, 2), Err(WriteRejection::NotANumber));
         assert_eq!(other.add(-1, 3), Ok(i64::MAX - 1));
     }
 
     proptest! {
         #[test]
-        fn whatever_is_added_wherever_counts_once(
+        fn every_increment_counts_once_on_any_replica(
             steps in prop::collection::vec((0..3_usize, 0..3_usize, -9..9_i64, 0..12_u8), 1..60)
         ) {
             let mut replicas: Vec<Replica> = (1..=3).map(Replica::new).collect();
             let mut sum = 0;
-            for (number, (at, from, by, what)) in steps.into_iter().enumerate() {
+            for (number, (at, from, delta, what)) in steps.into_iter().enumerate() {
                 match what {
                     // The node crashed, so it uses a new actor from now on.
                     0 => replicas[at].incarnation.0 += 3,
                     1..6 => {
                         let theirs = replicas[from].copy.clone();
-                        replicas[at].hear(&theirs);
+                        replicas[at].merge_from(&theirs);
                     }
                     _ => {
-                        replicas[at].add(by, number as u128 + 1).unwrap();
-                        sum += by;
+                        replicas[at].add(delta, number as u128 + 1).unwrap();
+                        sum += delta;
                     }
                 }
             }

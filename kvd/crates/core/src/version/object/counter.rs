@@ -32,7 +32,7 @@ pub(super) struct PnCounter {
 
 /// A point in one shard's history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct Position {
+pub struct ShardPosition {
     /// The counter in the increment's dot.
     pub version: Counter,
     /// The shard's running total up to and including that increment.
@@ -41,24 +41,24 @@ pub struct Position {
 
 /// An expiry window.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct Window {
-    pub(super) ends_ms: u64,
+pub(super) struct ExpiryWindow {
+    pub(super) expires_at_ms: u64,
     /// Identifies the window, so that a touch also applies to shards that joined it concurrently.
     pub(super) opened_ms: u64,
 }
 
 /// The increments of a shard after `from`, and the window that they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct Span {
-    pub(super) from: Position,
-    pub(super) window: Window,
+pub(super) struct ShardSpan {
+    pub(super) from: ShardPosition,
+    pub(super) window: ExpiryWindow,
 }
 
 /// The latest state written by a shard's owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct Head {
-    pub(super) latest: Position,
-    pub(super) span: Span,
+pub(super) struct ShardHead {
+    pub(super) latest: ShardPosition,
+    pub(super) span: ShardSpan,
     pub(super) request: RequestId,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Head {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ShardTouch {
     pub(super) stamp: u64,
-    pub(super) span: Span,
+    pub(super) span: ShardSpan,
     /// The shard's version at the time of the touch. A reset of that version cancels the span.
     pub(super) version: Counter,
 }
@@ -75,9 +75,9 @@ pub(super) struct ShardTouch {
 /// One actor's share of a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Shard {
-    pub(super) head: Head,
+    pub(super) head: ShardHead,
     /// Increments up to this position were deleted or overwritten.
-    pub(super) reset: Position,
+    pub(super) reset: ShardPosition,
     pub(super) touch: Option<ShardTouch>,
 }
 
@@ -85,8 +85,8 @@ pub(super) struct Shard {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ShardPart {
     pub(super) actor: Actor,
-    pub(super) latest: Position,
-    pub(super) span: Span,
+    pub(super) latest: ShardPosition,
+    pub(super) span: ShardSpan,
 }
 
 impl ShardPart {
@@ -128,13 +128,13 @@ impl PnCounter {
             let spans = [Some(shard.head.span), touched.map(|touch| touch.span)];
             let spans = spans.into_iter().flatten().map(|span| {
                 let touch = touches.get(&span.window.opened_ms);
-                Span { window: touch.map_or(span.window, |(_, window)| *window), ..span }
+                ShardSpan { window: touch.map_or(span.window, |(_, window)| *window), ..span }
             });
-            let span = spans
-                .filter(|span| span.window.ends_ms > self.opened_ms)
-                .reduce(|a, b| Span { from: a.from.min(b.from), window: a.window.max(b.window) })?;
+            let span = spans.filter(|span| span.window.expires_at_ms > self.opened_ms).reduce(
+                |a, b| ShardSpan { from: a.from.min(b.from), window: a.window.max(b.window) },
+            )?;
             let (latest, from) = (shard.head.latest, span.from.max(shard.reset));
-            let span = Span { from, ..span };
+            let span = ShardSpan { from, ..span };
             (latest.version > from.version).then_some(ShardPart { actor, latest, span })
         };
         self.shards.iter().filter_map(part).collect()
@@ -147,7 +147,7 @@ impl PnCounter {
     }
 
     /// Returns the last touch of each window, with its stamp.
-    fn touches_by_window(&self) -> BTreeMap<u64, (u64, Window)> {
+    fn touches_by_window(&self) -> BTreeMap<u64, (u64, ExpiryWindow)> {
         let mut touches = BTreeMap::new();
         for ShardTouch { stamp, span, .. } in self.shards.values().filter_map(|shard| shard.touch) {
             let touch = (stamp, span.window);
@@ -158,27 +158,27 @@ impl PnCounter {
     }
 
     /// Starts a window. The shards of all windows that have ended by now stop counting.
-    pub(super) fn open(&mut self, now_ms: u64) {
+    pub(super) fn open_window(&mut self, now_ms: u64) {
         self.opened_ms = now_ms.max(self.opened_ms.saturating_add(1));
     }
 
     /// Moves an expiry past the start of the newest window, which a faster clock may have opened.
-    pub(super) fn after_opening(&self, ends_ms: u64) -> u64 {
-        ends_ms.max(self.opened_ms.saturating_add(1))
+    pub(super) fn clamp_expiry(&self, expires_at_ms: u64) -> u64 {
+        expires_at_ms.max(self.opened_ms.saturating_add(1))
     }
 
     /// Adds to the shard of `dot.actor`, which must be the caller's own actor.
-    pub(super) fn add(&mut self, dot: Dot, by: i64, request: RequestId, window: Window) {
+    pub(super) fn add(&mut self, dot: Dot, delta: i64, request: RequestId, window: ExpiryWindow) {
         let part = self.parts().into_iter().find(|part| part.actor == dot.actor);
         let head = &mut self.shards.entry(dot.actor).or_default().head;
         let from = part.map_or(head.latest, |part| part.span.from);
-        let total = head.latest.total.wrapping_add(by.into());
-        let latest = Position { version: dot.counter, total };
-        *head = Head { latest, span: Span { from, window }, request };
+        let total = head.latest.total.wrapping_add(delta.into());
+        let latest = ShardPosition { version: dot.counter, total };
+        *head = ShardHead { latest, span: ShardSpan { from, window }, request };
     }
 
     /// Discards the increments of a shard up to `position`.
-    pub(super) fn reset(&mut self, actor: Actor, position: Position) {
+    pub(super) fn reset(&mut self, actor: Actor, position: ShardPosition) {
         let shard = self.shards.entry(actor).or_default();
         shard.reset = shard.reset.max(position);
     }
@@ -189,19 +189,22 @@ impl PnCounter {
     }
 
     /// Sets a new expiry time for these parts.
-    pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, ends_ms: u64) {
+    pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, expires_at_ms: u64) {
         // The records overwritten below may be the only evidence that an earlier window was shortened.
         let earlier = self.touches_by_window();
         for Shard { head, touch, .. } in self.shards.values_mut() {
             if let Some(&(stamp, window)) = earlier.get(&head.span.window.opened_ms)
                 && touch.is_none_or(|own| own.stamp < stamp)
             {
-                let span = Span { window, ..head.span };
+                let span = ShardSpan { window, ..head.span };
                 *touch = Some(ShardTouch { stamp, span, version: head.latest.version });
             }
         }
         for part in parts {
-            let span = Span { window: Window { ends_ms, ..part.span.window }, ..part.span };
+            let span = ShardSpan {
+                window: ExpiryWindow { expires_at_ms, ..part.span.window },
+                ..part.span
+            };
             let touch = ShardTouch { stamp, span, version: part.latest.version };
             self.shards.entry(part.actor).or_default().touch = Some(touch);
         }

@@ -35,7 +35,7 @@ const VERSION: u8 = 5;
 /// The version with a request history.
 const VERSION_HISTORY: u8 = 4;
 /// The version with ranks and expiry times.
-const VERSION_TERMS: u8 = 3;
+const VERSION_RANK_EXPIRY: u8 = 3;
 /// The version with compressed values.
 const VERSION_COMPRESSED: u8 = 2;
 /// The first version, without any optional fields.
@@ -43,7 +43,7 @@ const VERSION_PLAIN: u8 = 1;
 pub(super) const DOT_BYTES: usize = 16;
 pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
 const IS_RANKED: u8 = 2;
-const ENDS: u8 = 4;
+const HAS_EXPIRY: u8 = 4;
 const TOMBSTONE: u32 = u32::MAX;
 
 /// The reason bytes cannot be decoded as an object.
@@ -51,10 +51,12 @@ const TOMBSTONE: u32 = u32::MAX;
 pub enum DecodeError {
     /// The encoding is truncated.
     #[error("encoding is truncated")]
-    Short,
+    Truncated,
     /// The version is unknown, because a newer release wrote the object or the bytes are corrupt.
-    #[error("unsupported encoding version {0}: this build supports versions {VERSION_PLAIN} to \
-         {VERSION}")]
+    #[error(
+        "unsupported encoding version {0}: this build supports versions {VERSION_PLAIN} to \
+         {VERSION}"
+    )]
     UnknownVersion(u8),
     /// Extra bytes follow the encoding.
     #[error("unexpected {0} trailing bytes")]
@@ -66,7 +68,7 @@ pub enum DecodeError {
 
 impl From<TryGetError> for DecodeError {
     fn from(_: TryGetError) -> Self {
-        Self::Short
+        Self::Truncated
     }
 }
 
@@ -78,25 +80,29 @@ impl Object {
             Value::Compressed { bytes, .. } => 4 + bytes.len(),
         };
         let version = self.version();
-        let terms = |record: &Record| match version {
+        let optional_fields = |record: &Record| match version {
             VERSION_PLAIN => 0,
             VERSION_COMPRESSED => 1,
-            _ => 2 + 8 * (record.rank.iter().count() + record.ends_ms.iter().count()),
+            _ => 2 + 8 * (record.rank.iter().count() + record.expires_at_ms.iter().count()),
         };
-        let terms: usize = self.siblings.values().map(terms).sum();
+        let optional_fields: usize = self.siblings.values().map(optional_fields).sum();
         let history = if version == VERSION_HISTORY { 4 + self.history.len() } else { 0 };
         let metadata = self.metadata.encode().len();
-        self.bare_len() + terms + history + metadata + self.values().map(value).sum::<usize>()
+        self.len_without_values()
+            + optional_fields
+            + history
+            + metadata
+            + self.values().map(value).sum::<usize>()
     }
 
     /// Returns the approximate encoded length with all values uncompressed, which is the size
     /// needed to return them to a client.
-    pub fn shown_len(&self) -> usize {
-        self.bare_len() + self.values().map(Value::length).sum::<usize>()
+    pub fn uncompressed_len(&self) -> usize {
+        self.len_without_values() + self.values().map(Value::length).sum::<usize>()
     }
 
     /// Returns the encoded length without the values and optional fields.
-    fn bare_len(&self) -> usize {
+    fn len_without_values(&self) -> usize {
         let dots = self.clock.upto().len() + self.clock.dots().len();
         1 + 3 * 4 + dots * DOT_BYTES + self.siblings.len() * SIBLING_BYTES
     }
@@ -110,7 +116,7 @@ impl Object {
         match () {
             () if !self.metadata.is_empty() => VERSION,
             () if !self.history.is_empty() => VERSION_HISTORY,
-            () if self.siblings.values().any(Record::has_terms) => VERSION_TERMS,
+            () if self.siblings.values().any(Record::has_rank_or_expiry) => VERSION_RANK_EXPIRY,
             () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
             () => VERSION_PLAIN,
         }
@@ -145,7 +151,7 @@ impl Object {
 
     /// Decodes the output of [`Object::encode`]. The values share the memory of `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let version = match bytes.try_get_u8().map_err(|_| DecodeError::Short)? {
+        let version = match bytes.try_get_u8().map_err(|_| DecodeError::Truncated)? {
             version @ VERSION_PLAIN..=VERSION => version,
             other => return Err(DecodeError::UnknownVersion(other)),
         };
@@ -158,7 +164,9 @@ impl Object {
                 return Err(DecodeError::Malformed("siblings are out of order"));
             }
             if !clock.covers(dot) {
-                return Err(DecodeError::Malformed("a sibling is not covered by the object's clock"));
+                return Err(DecodeError::Malformed(
+                    "a sibling is not covered by the object's clock",
+                ));
             }
             siblings.insert(dot, record);
         }
@@ -169,7 +177,9 @@ impl Object {
         let mut history = Bytes::new();
         if version == VERSION_HISTORY {
             if !is_ranked {
-                return Err(DecodeError::Malformed("an object that is not a register has a request history"));
+                return Err(DecodeError::Malformed(
+                    "an object that is not a register has a request history",
+                ));
             }
             let length = get_count(&mut bytes, 1)?;
             history = bytes.split_to(length);
@@ -178,11 +188,12 @@ impl Object {
             VERSION => Metadata::decode(&mut bytes)?,
             _ => Metadata::default(),
         };
-        let object = Self { clock, siblings, history, metadata, mine: None, is_partial: false };
+        let object =
+            Self { clock, siblings, history, metadata, local_actor: None, is_partial: false };
         match bytes.len() {
-            0 if object.version() != version => {
-                Err(DecodeError::Malformed("the encoding version is newer than the object requires"))
-            }
+            0 if object.version() != version => Err(DecodeError::Malformed(
+                "the encoding version is newer than the object requires",
+            )),
             0 => Ok(object),
             more => Err(DecodeError::Trailing(more)),
         }
@@ -231,57 +242,61 @@ pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
 }
 
 pub(super) fn get_dot(bytes: &mut Bytes) -> Result<Dot, DecodeError> {
-    let actor = Actor(bytes.try_get_u64().map_err(|_| DecodeError::Short)?);
-    let counter = Counter(bytes.try_get_u64().map_err(|_| DecodeError::Short)?);
+    let actor = Actor(bytes.try_get_u64().map_err(|_| DecodeError::Truncated)?);
+    let counter = Counter(bytes.try_get_u64().map_err(|_| DecodeError::Truncated)?);
     Ok(Dot { actor, counter })
 }
 
 fn get_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeError> {
     let dot = get_dot(bytes)?;
-    let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Short)?);
-    let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
+    let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
+    let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
     let codec = get_codec(bytes, version)?;
-    let (rank, ends_ms, is_more) = match version {
-        VERSION_TERMS.. => get_terms(bytes)?,
+    let (rank, expires_at_ms, has_unknown_flag) = match version {
+        VERSION_RANK_EXPIRY.. => get_rank_and_expiry(bytes)?,
         _ => (None, None, false),
     };
-    if is_more {
+    if has_unknown_flag {
         return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let value = get_value(bytes, codec)?;
-    Ok((dot, Record { value, request, checksum, rank, ends_ms }))
+    Ok((dot, Record { value, request, checksum, rank, expires_at_ms }))
 }
 
 impl Record {
-    fn has_terms(&self) -> bool {
-        self.rank.is_some() || self.ends_ms.is_some()
+    fn has_rank_or_expiry(&self) -> bool {
+        self.rank.is_some() || self.expires_at_ms.is_some()
     }
 }
 
 /// Appends a flags byte, followed by the rank and expiry time if present. `flag` is stored in the
 /// lowest bit of the flags.
-pub(super) fn put_terms(out: &mut Vec<u8>, terms: (Option<Rank>, Option<u64>), flag: bool) {
-    let (rank, ends_ms) = terms;
+pub(super) fn put_rank_and_expiry(
+    out: &mut Vec<u8>,
+    optional_fields: (Option<Rank>, Option<u64>),
+    flag: bool,
+) {
+    let (rank, expires_at_ms) = optional_fields;
     let is_ranked = if rank.is_some() { IS_RANKED } else { 0 };
-    let ends = if ends_ms.is_some() { ENDS } else { 0 };
+    let ends = if expires_at_ms.is_some() { HAS_EXPIRY } else { 0 };
     out.put_u8(ends | is_ranked | u8::from(flag));
     rank.into_iter().for_each(|rank| out.put_u64(rank.0));
-    ends_ms.into_iter().for_each(|ends_ms| out.put_u64(ends_ms));
+    expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
 }
 
 /// Reads the fields written by [`put_rank_and_expiry`].
-pub(super) fn get_terms(
+pub(super) fn get_rank_and_expiry(
     bytes: &mut Bytes,
 ) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
-    let flags = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
-    if flags > IS_RANKED | ENDS | 1 {
+    let flags = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
+    if flags > IS_RANKED | HAS_EXPIRY | 1 {
         return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let mut term = |flag| match flags & flag {
         0 => Ok(None),
-        _ => bytes.try_get_u64().map(Some).map_err(|_| DecodeError::Short),
+        _ => bytes.try_get_u64().map(Some).map_err(|_| DecodeError::Truncated),
     };
-    Ok((term(IS_RANKED)?.map(Rank), term(ENDS)?, flags & 1 == 1))
+    Ok((term(IS_RANKED)?.map(Rank), term(HAS_EXPIRY)?, flags & 1 == 1))
 }
 
 fn put_value(out: &mut Vec<u8>, record: &Record, version: u8) {
@@ -289,8 +304,8 @@ fn put_value(out: &mut Vec<u8>, record: &Record, version: u8) {
     if version > VERSION_PLAIN {
         out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
     }
-    if version >= VERSION_TERMS {
-        put_terms(out, (record.rank, record.ends_ms), false);
+    if version >= VERSION_RANK_EXPIRY {
+        put_rank_and_expiry(out, (record.rank, record.expires_at_ms), false);
     }
     let Some(value) = value else { return out.put_u32(TOMBSTONE) };
     out.put_u32(value.stored().len() as u32);
@@ -304,29 +319,31 @@ fn get_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeErro
     if version == VERSION_PLAIN {
         return Ok(None);
     }
-    let byte = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
+    let byte = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
     Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("a value has an unknown codec"))
 }
 
 fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {
-    let stored = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
+    let stored = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
     if stored == TOMBSTONE {
         let rule = DecodeError::Malformed("a tombstone is marked as compressed");
         return if codec.is_none() { Ok(None) } else { Err(rule) };
     }
     let length = match codec {
         None => stored,
-        Some(_) => bytes.try_get_u32().map_err(|_| DecodeError::Short)?,
+        Some(_) => bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?,
     };
     // Check the length, because decompression allocates this much memory.
     if codec.is_some() && length > proto_base::VALUE_BYTES_MAX {
-        return Err(DecodeError::Malformed("a compressed value exceeds the maximum uncompressed length"));
+        return Err(DecodeError::Malformed(
+            "a compressed value exceeds the maximum uncompressed length",
+        ));
     }
     if codec.is_some() && stored >= length {
         return Err(DecodeError::Malformed("a compressed value is not shorter than its original"));
     }
     if bytes.len() < stored as usize {
-        return Err(DecodeError::Short);
+        return Err(DecodeError::Truncated);
     }
     let bytes = bytes.split_to(stored as usize);
     Ok(Some(match codec {
@@ -338,10 +355,10 @@ fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, D
 /// Reads a count of items that take at least `item` bytes each. Fails if the remaining input is too
 /// short, so that a corrupt count cannot cause a large allocation.
 pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
-    let count = bytes.try_get_u32().map_err(|_| DecodeError::Short)? as usize;
+    let count = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)? as usize;
     match count.checked_mul(item) {
         Some(least) if least <= bytes.len() => Ok(count),
-        _ => Err(DecodeError::Short),
+        _ => Err(DecodeError::Truncated),
     }
 }
 
@@ -363,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_value_that_no_coordinator_made_is_refused() {
+    fn invalid_compressed_value_is_rejected() {
         let refused = |change: &dyn Fn(&mut [u8])| {
             let (mut bytes, codec) = compressed();
             change(&mut bytes[codec..]);
@@ -374,26 +391,30 @@ mod tests {
         };
         assert_eq!(refused(&|value| value[0] = 3), "a value has an unknown codec");
         assert_eq!(refused(&|value| value[1..5].fill(0xff)), "a tombstone is marked as compressed");
-        assert_eq!(refused(&|value| value[8] = 5), "a compressed value is not shorter than its original");
+        assert_eq!(
+            refused(&|value| value[8] = 5),
+            "a compressed value is not shorter than its original"
+        );
         let bomb = refused(&|value| value[5..9].fill(0xff));
         assert_eq!(bomb, "a compressed value exceeds the maximum uncompressed length");
         let (mut bytes, codec) = compressed();
         bytes[codec] = 0;
         bytes.drain(codec + 5..codec + 9);
-        let needless = DecodeError::Malformed("the encoding version is newer than the object requires");
+        let needless =
+            DecodeError::Malformed("the encoding version is newer than the object requires");
         assert_eq!(Object::decode(bytes.into()), Err(needless));
     }
 
     proptest! {
         #[test]
-        fn what_is_encoded_decodes_to_the_same((a, _, _) in related_objects()) {
+        fn encoding_round_trips((a, _, _) in related_objects()) {
             let bytes = a.encode();
             prop_assert_eq!(bytes.len(), a.encoded_len());
             prop_assert_eq!(Object::decode(bytes.into()), Ok(a));
         }
 
         #[test]
-        fn random_bytes_are_an_error_and_never_a_panic(
+        fn random_bytes_are_rejected_without_panicking(
             version in VERSION_PLAIN..=VERSION, noise in prop::collection::vec(any::<u8>(), 0..200)
         ) {
             // Use a valid version, so that the rest of the input is what gets rejected.
@@ -403,7 +424,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_are_an_error_or_another_object(
+        fn bit_flip_is_rejected_or_decodes_to_a_different_object(
             (a, _, _) in related_objects(), at in any::<prop::sample::Index>(), bit in 0u8..8
         ) {
             let mut bytes = a.encode();

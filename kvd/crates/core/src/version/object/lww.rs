@@ -7,7 +7,7 @@
 //! once with a rank above that. One repetition is enough, because any write that W replicas
 //! acknowledged earlier is on one of those replicas.
 
-use super::{Coordinated, Object, Record};
+use super::{AppliedWrite, Object, Record};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Clock, Dot};
 
@@ -25,38 +25,38 @@ impl Rank {
 
 impl Object {
     /// Returns the rank and dot of the object's only write, or `None` if the object is not ranked.
-    pub fn newest(&self) -> Option<(Rank, Dot)> {
+    pub fn ranked_write(&self) -> Option<(Rank, Dot)> {
         let (dot, record) = self.siblings.first_key_value()?;
         Some((record.rank?, *dot))
     }
 
     /// Keeps the higher-ranked of the two objects and returns whether that is `other`. Returns
     /// `None` if neither is ranked.
-    pub(super) fn take_newer(&mut self, other: &Self) -> Option<bool> {
-        let (ours, theirs) = (self.newest(), other.newest());
+    pub(super) fn merge_ranked(&mut self, other: &Self) -> Option<bool> {
+        let (ours, theirs) = (self.ranked_write(), other.ranked_write());
         ours.or(theirs)?;
-        let is_news = theirs > ours;
-        if is_news {
+        let is_newer = theirs > ours;
+        if is_newer {
             (self.clock, self.siblings) = (other.clock.clone(), other.siblings.clone());
             self.history = other.history.clone();
         }
-        Some(is_news)
+        Some(is_newer)
     }
 
     /// Applies a write with this rank and dot, unless this copy holds a newer one.
-    pub(super) fn outrank(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
-        if self.newest() < Some((rank, dot)) {
-            self.clock = Clock::of_dots([dot]);
+    pub(super) fn apply_ranked(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
+        if self.ranked_write() < Some((rank, dot)) {
+            self.clock = Clock::from_dots([dot]);
             self.siblings = [(dot, Record { rank: Some(rank), ..record.clone() })].into();
         }
         self
     }
 }
 
-impl Coordinated {
+impl AppliedWrite {
     /// Returns the rank of the coordinator's stored write if it is newer than this write.
     pub fn outranked_by(&self) -> Option<Rank> {
-        self.object.newest().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
+        self.object.ranked_write().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
     }
 }
 
@@ -66,19 +66,19 @@ mod tests {
     use crate::id::{Incarnation, RequestId};
     use crate::value::Value;
     use crate::version::hlc::HybridClock;
-    use crate::version::object::{Intent, Minter};
+    use crate::version::object::{DotSource, WriteIntent};
     use crate::version::vector::Actor;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
     /// Each node's clock offset, in milliseconds. The first set is small enough for clocks to
     /// collide, and the second is large.
-    const AHEAD_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
+    const CLOCK_OFFSETS_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
     const W: usize = 2;
 
     fn record(request: u128, rank: u64) -> Record {
         let (value, rank) = (Some(Value::Plain("v".into())), Some(Rank(rank)));
-        Record { value, request: RequestId(request), checksum: 0, rank, ends_ms: None }
+        Record { value, request: RequestId(request), checksum: 0, rank, expires_at_ms: None }
     }
 
     /// A put, with the steps at which it started and was acknowledged.
@@ -89,7 +89,7 @@ mod tests {
         acked: BTreeSet<usize>,
         outranked_by: Option<Rank>,
         began: usize,
-        answered: Option<usize>,
+        acknowledged: Option<usize>,
     }
 
     /// A write in flight to a replica.
@@ -104,7 +104,7 @@ mod tests {
         copies: [Object; 3],
         clocks: [HybridClock; 3],
         puts: Vec<Put>,
-        under_way: Vec<Message>,
+        in_flight: Vec<Message>,
         step: usize,
         ahead_ms: [u64; 3],
     }
@@ -112,26 +112,26 @@ mod tests {
     impl Cluster {
         fn new(ahead_ms: [u64; 3]) -> Self {
             let clocks = [(); 3].map(|()| HybridClock::resume(Counter::default()));
-            let (copies, puts, under_way) = (Default::default(), Vec::new(), Vec::new());
-            Self { copies, clocks, puts, under_way, step: 0, ahead_ms }
+            let (copies, puts, in_flight) = (Default::default(), Vec::new(), Vec::new());
+            Self { copies, clocks, puts, in_flight, step: 0, ahead_ms }
         }
 
-        fn rank(&self, asked: usize, above: Option<Rank>) -> Rank {
-            Rank::now(self.step as u64 + self.ahead_ms[asked], above)
+        fn rank(&self, entry_node: usize, above: Option<Rank>) -> Rank {
+            Rank::now(self.step as u64 + self.ahead_ms[entry_node], above)
         }
 
-        fn begin(&mut self, asked: usize, coordinator: usize) {
-            let (rank, acked) = (self.rank(asked, None), BTreeSet::new());
-            let (outranked_by, answered, began) = (None, None, self.step);
-            let put = Put { coordinator, rank, round: 1, acked, outranked_by, began, answered };
+        fn begin(&mut self, entry_node: usize, coordinator: usize) {
+            let (rank, acked) = (self.rank(entry_node, None), BTreeSet::new());
+            let (outranked_by, acknowledged, began) = (None, None, self.step);
+            let put = Put { coordinator, rank, round: 1, acked, outranked_by, began, acknowledged };
             self.puts.push(put);
             self.coordinate(self.puts.len() - 1);
         }
 
         fn coordinate(&mut self, put: usize) {
             let Put { coordinator: at, rank, round, .. } = self.puts[put];
-            let intent = Intent::new(None, record(put as u128, rank.0));
-            let minter = Minter {
+            let intent = WriteIntent::new(None, record(put as u128, rank.0));
+            let minter = DotSource {
                 incarnation: Incarnation(1),
                 clock: &mut self.clocks[at],
                 now_ms: self.step as u64 + self.ahead_ms[at],
@@ -142,21 +142,22 @@ mod tests {
             self.copies[at] = done.object.clone();
             let others = (0..3).filter(|to| *to != at);
             let sent = |to| Message { object: done.object.clone(), to, put, round };
-            self.under_way.extend(others.map(sent));
+            self.in_flight.extend(others.map(sent));
             self.ack(put, round, at, outranked_by);
         }
 
         fn deliver(&mut self, which: usize) {
-            let Message { object, to, put, round } = self.under_way.remove(which);
+            let Message { object, to, put, round } = self.in_flight.remove(which);
             self.copies[to].merge(&object);
-            let (there, sent) = (self.copies[to].newest().unwrap(), object.newest().unwrap());
-            let newer = Some(there).filter(|there| *there > sent);
+            let (stored, sent) =
+                (self.copies[to].ranked_write().unwrap(), object.ranked_write().unwrap());
+            let newer = Some(stored).filter(|stored| *stored > sent);
             self.ack(put, round, to, newer.map(|(rank, _)| rank));
         }
 
         fn ack(&mut self, at: usize, round: usize, from: usize, outranked_by: Option<Rank>) {
             let put = &mut self.puts[at];
-            if put.answered.is_some() || put.round != round {
+            if put.acknowledged.is_some() || put.round != round {
                 return;
             }
             put.acked.insert(from);
@@ -166,13 +167,13 @@ mod tests {
             }
             match put.outranked_by {
                 Some(by) if round == 1 => {
-                    let asked = put.coordinator;
-                    let rank = self.rank(asked, Some(by));
+                    let entry_node = put.coordinator;
+                    let rank = self.rank(entry_node, Some(by));
                     let put = &mut self.puts[at];
                     (put.rank, put.round, put.acked) = (rank, 2, BTreeSet::new());
                     self.coordinate(at);
                 }
-                _ => put.answered = Some(self.step),
+                _ => put.acknowledged = Some(self.step),
             }
         }
 
@@ -182,14 +183,17 @@ mod tests {
                 let mut shown = self.copies[a].clone();
                 shown.merge(&self.copies[b]);
                 let shown = shown.siblings().values().next().map(|record| record.request.0);
-                let ended = shown.map(|put| self.puts[put as usize].answered);
+                let ended = shown.map(|put| self.puts[put as usize].acknowledged);
                 for (number, put) in self.puts.iter().enumerate() {
                     let is_missed = match ended {
                         None => true,
                         Some(ended) => ended.is_some_and(|ended| ended < put.began),
                     };
-                    let is_answered = put.answered.is_some();
-                    assert!(!(is_answered && is_missed), "acknowledged put {number} is hidden by older put {shown:?}");
+                    let is_answered = put.acknowledged.is_some();
+                    assert!(
+                        !(is_answered && is_missed),
+                        "acknowledged put {number} is hidden by older put {shown:?}"
+                    );
                 }
             }
         }
@@ -202,7 +206,7 @@ mod tests {
             // A dot identifies one write, which has one rank.
             let rank = Some(Rank(actor / 2 + counter)).filter(|_| actor > 0);
             let record = Record { rank, ..record(actor.into(), 0) };
-            Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+            Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
         })
     }
 
@@ -213,12 +217,12 @@ mod tests {
     }
 
     #[test]
-    fn however_often_a_key_is_written_it_holds_one_write() {
-        let mut cluster = Cluster::new(AHEAD_MS[1]);
+    fn lww_object_always_holds_one_write() {
+        let mut cluster = Cluster::new(CLOCK_OFFSETS_MS[1]);
         for step in 0..1000 {
             cluster.step = step;
             cluster.begin(step % 3, step % 2);
-            while !cluster.under_way.is_empty() {
+            while !cluster.in_flight.is_empty() {
                 cluster.deliver(0);
             }
         }
@@ -233,16 +237,16 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn an_answered_put_is_behind_none_that_was_answered_before_it_began(
-            ahead in 0..AHEAD_MS.len(),
+        fn acknowledged_put_outranks_all_puts_acknowledged_before_it_began(
+            ahead in 0..CLOCK_OFFSETS_MS.len(),
             steps in prop::collection::vec((0..9_usize, 0..3_usize, 0..3_usize), 1..60)
         ) {
-            let mut cluster = Cluster::new(AHEAD_MS[ahead]);
-            for (number, (which, asked, coordinator)) in steps.into_iter().enumerate() {
+            let mut cluster = Cluster::new(CLOCK_OFFSETS_MS[ahead]);
+            for (number, (which, entry_node, coordinator)) in steps.into_iter().enumerate() {
                 cluster.step = number + 1;
-                match cluster.under_way.len() {
+                match cluster.in_flight.len() {
                     waiting if waiting > which => cluster.deliver(which),
-                    _ => cluster.begin(asked, coordinator),
+                    _ => cluster.begin(entry_node, coordinator),
                 }
                 cluster.check();
             }

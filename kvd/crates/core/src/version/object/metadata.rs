@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 /// The expiry of a value without a TTL.
-pub(super) const NEVER: u64 = u64::MAX;
+pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
 /// Touches, the counter and the state of actor retirement. Most objects have none of these.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Metadata(Option<Box<Fields>>);
+pub struct Metadata(Option<Box<MetadataFields>>);
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct Fields {
+pub(super) struct MetadataFields {
     /// The last touch of each sibling that has been touched.
     pub(super) touches: BTreeMap<Dot, Touch>,
     pub(super) touched_until_ms: u64,
@@ -32,7 +32,7 @@ pub(super) struct Fields {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Touch {
     pub(super) stamp: u64,
-    pub(super) ends_ms: u64,
+    pub(super) expires_at_ms: u64,
 }
 
 /// The progress of actor retirement; see [`super::retire`].
@@ -93,13 +93,13 @@ impl Metadata {
         self.counter().map_or(0, |counter| counter.shards.len())
     }
 
-    pub(super) fn fields(&self) -> Option<&Fields> {
+    pub(super) fn fields(&self) -> Option<&MetadataFields> {
         self.0.as_deref()
     }
 
     /// Returns the fields for modification, creating them if necessary. The caller must leave at
     /// least one field set, so that equal metadata has one representation.
-    pub(super) fn fields_mut(&mut self) -> &mut Fields {
+    pub(super) fn fields_mut(&mut self) -> &mut MetadataFields {
         self.0.get_or_insert_default()
     }
 
@@ -120,14 +120,14 @@ impl Metadata {
     }
 
     /// Returns a sibling's effective expiry time, given the expiry time that it was written with.
-    pub(super) fn ends_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
+    pub(super) fn expires_at_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
         let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
-        touch.map_or(written.unwrap_or(NEVER), |touch| touch.ends_ms)
+        touch.map_or(written.unwrap_or(NO_EXPIRY), |touch| touch.expires_at_ms)
     }
 
     /// Returns the time at which the last shard of the current window expires.
-    pub(super) fn shards_end_ms(&self) -> Option<u64> {
-        self.counter()?.parts().iter().map(|part| part.span.window.ends_ms).max()
+    pub(super) fn shards_expire_at_ms(&self) -> Option<u64> {
+        self.counter()?.parts().iter().map(|part| part.span.window.expires_at_ms).max()
     }
 
     /// Merges `other` into this metadata as a lattice join. The caller must [prune](Self::prune)

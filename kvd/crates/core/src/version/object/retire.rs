@@ -18,10 +18,10 @@
 //! marked therefore switches to a new actor, and a marked copy resets either all of the parts,
 //! including the future shard, or none of them.
 
-use super::counter::{Head, Position, ShardPart, Span};
+use super::counter::{ShardHead, ShardPart, ShardPosition, ShardSpan};
 use super::metadata::Retirement;
-use super::view::Parts;
-use super::{Object, WriteRefused};
+use super::view::CounterParts;
+use super::{Object, WriteRejection};
 use crate::id::RequestId;
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use std::hash::Hasher;
 
 /// Retirement starts when a clock or a counter has more entries than this.
-pub const RETIRE_ABOVE: usize = 12;
+pub const RETIREMENT_THRESHOLD: usize = 12;
 
 /// The number of newest entries that are kept, because their actors are probably still in use.
 const ENTRIES_KEPT: usize = 4;
@@ -42,8 +42,8 @@ impl Object {
     /// Returns whether the key has enough entries to start a retirement, or one is in progress.
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
-        let is_large = self.clock.len().max(parts) > RETIRE_ABOVE;
-        (is_large || self.marked().is_some()) && self.newest().is_none() && !self.is_partial
+        let is_large = self.clock.len().max(parts) > RETIREMENT_THRESHOLD;
+        (is_large || self.marked().is_some()) && self.ranked_write().is_none() && !self.is_partial
     }
 
     /// Marks the old entries. Returns false if there are none, or if a retirement is in progress.
@@ -85,7 +85,7 @@ impl Object {
             let stage = self.retirement_stage();
             let siblings = self.marked_parts().siblings.iter().map(|it| it.dot.counter).max();
             let counter = self.metadata.counter_mut();
-            let head = Head { latest, span, request: RequestId::default() };
+            let head = ShardHead { latest, span, request: RequestId::default() };
             counter.shards.entry(actor).or_default().head = head;
             counter.folded_stage = stage;
             counter.folded_siblings = counter.folded_siblings.max(siblings.unwrap_or_default());
@@ -133,8 +133,8 @@ impl Object {
     }
 
     /// Returns the parts of the current window that the retirement in progress will fold.
-    pub(super) fn marked_parts(&self) -> Parts {
-        let Some(marked) = self.marked() else { return Parts::default() };
+    pub(super) fn marked_parts(&self) -> CounterParts {
+        let Some(marked) = self.marked() else { return CounterParts::default() };
         let mut parts = self.parts();
         parts.shards.retain(|part| marked.covers(part.dot()));
         parts.siblings.retain(|part| marked.covers(part.dot));
@@ -145,26 +145,26 @@ impl Object {
     pub(super) fn pending_fold(&self) -> Option<ShardPart> {
         let actor = Actor(self.metadata.retirement()?.mark_id()?);
         let parts = self.marked_parts();
-        let span = Span { from: Position::default(), window: parts.window()? };
+        let span = ShardSpan { from: ShardPosition::default(), window: parts.window()? };
         Some(ShardPart {
             actor,
-            latest: Position { version: FOLD_VERSION, total: parts.sum() },
+            latest: ShardPosition { version: FOLD_VERSION, total: parts.sum() },
             span,
         })
     }
 
     /// Extends a reset of the marked parts to the shard that they will become. `before` holds the
     /// marked parts from before the reset.
-    pub(super) fn reset_fold(&mut self, before: &Parts) -> Result<(), WriteRefused> {
+    pub(super) fn reset_fold(&mut self, before: &CounterParts) -> Result<(), WriteRejection> {
         let after = self.marked_parts();
         match self.metadata.retirement().and_then(Retirement::mark_id) {
             Some(id) if after.is_empty() && !before.is_empty() => {
-                let position = Position { version: FOLD_VERSION, total: 0 };
+                let position = ShardPosition { version: FOLD_VERSION, total: 0 };
                 self.metadata.counter_mut().reset(Actor(id), position);
                 Ok(())
             }
             _ if after == *before => Ok(()),
-            _ => Err(WriteRefused::StaleContext),
+            _ => Err(WriteRejection::StaleContext),
         }
     }
 
@@ -200,10 +200,10 @@ impl Object {
 
     /// Discards this replica's local actor if it is marked for retirement.
     pub(super) fn release_marked_actor(&mut self) {
-        let (Some(marked), Some(mine)) = (self.marked(), self.mine) else { return };
-        let has_dot = marked.dots().iter().any(|dot| dot.actor == mine.actor);
-        if has_dot || marked.upto().contains_key(&mine.actor) {
-            self.mine = None;
+        let (Some(marked), Some(local_actor)) = (self.marked(), self.local_actor) else { return };
+        let has_dot = marked.dots().iter().any(|dot| dot.actor == local_actor.actor);
+        if has_dot || marked.upto().contains_key(&local_actor.actor) {
+            self.local_actor = None;
         }
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Builds a write. Depending on the request ID, the value is uncompressed or uses one of the two
 /// codecs, and some values expire.
-fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent {
+fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> WriteIntent {
     let value = value.map(|v| {
         let bytes = Bytes::copy_from_slice(v.as_bytes());
         match request % 3 {
@@ -20,9 +20,9 @@ fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent 
         }
     });
     // Some values expire shortly after the time at which these tests write.
-    let ends_ms = [None, None, Some(1), Some(10), None][(request % 5) as usize];
+    let expires_at_ms = [None, None, Some(1), Some(10), None][(request % 5) as usize];
     let (request, rank) = (RequestId(request), None);
-    Intent::new(context, Record { value, request, checksum: 7, rank, ends_ms })
+    WriteIntent::new(context, Record { value, request, checksum: 7, rank, expires_at_ms })
 }
 
 /// A standalone replica with its copy, incarnation and clock.
@@ -31,19 +31,19 @@ pub(super) struct Replica {
     copy: Option<Object>,
     incarnation: u128,
     clock: Option<HybridClock>,
-    minted: u64,
+    write_count: u64,
     name: u64,
 }
 
 impl Replica {
-    fn write(&mut self, intent: &Intent) -> Coordinated {
-        self.minted += 1;
+    fn write(&mut self, intent: &WriteIntent) -> AppliedWrite {
+        self.write_count += 1;
         let clock = self.clock.get_or_insert(HybridClock::resume(Counter::default()));
-        let minter = Minter {
+        let minter = DotSource {
             incarnation: Incarnation(self.incarnation),
             clock,
             now_ms: 0,
-            fresh_actor: Actor(self.name << 32 | self.minted),
+            fresh_actor: Actor(self.name << 32 | self.write_count),
         };
         Object::coordinate(self.copy.clone(), intent, minter).unwrap()
     }
@@ -71,7 +71,7 @@ fn values(object: &Object) -> Vec<&[u8]> {
 }
 
 #[test]
-fn two_puts_with_one_context_are_siblings_and_the_join_supersedes_both() {
+fn concurrent_puts_become_siblings_and_the_merged_context_supersedes_both() {
     let mut n1 = Replica::default();
     n1.put(None, "a", 1);
     let context = n1.copy().clock().clone();
@@ -95,18 +95,18 @@ fn a_delete_with_the_context_of_one_sibling_leaves_the_other() {
 }
 
 #[test]
-fn a_writer_that_saw_only_its_own_put_does_not_cover_the_one_before_it() {
+fn context_of_a_put_does_not_cover_an_earlier_concurrent_put() {
     let mut n1 = Replica::default();
     n1.put(None, "strangers", 1);
     let own = n1.put(None, "mine", 2);
     let mut n2 = Replica { name: 2, ..Default::default() };
-    n2.put(Some(Clock::of_dots([own])), "mine, again", 3);
+    n2.put(Some(Clock::from_dots([own])), "mine, again", 3);
     n2.merge(&n1.copy().clone());
     assert_eq!(values(n2.copy()), [b"strangers".as_slice(), b"mine, again"]);
 }
 
 #[test]
-fn a_retry_through_another_coordinator_shows_one_value() {
+fn retry_through_another_coordinator_returns_one_value() {
     let (mut n1, mut n2) = (Replica::default(), Replica { name: 2, ..Default::default() });
     n1.put(None, "v", 9);
     n2.put(None, "v", 9);
@@ -114,11 +114,15 @@ fn a_retry_through_another_coordinator_shows_one_value() {
     assert_eq!(values(n1.copy()), [b"v"]);
     let shown = n1.copy().live(0)[0].0;
     n1.put(Some(n1.copy().context_of(shown)), "w", 10);
-    assert_eq!(values(n1.copy()), [b"w"], "the context of the returned value should cover its duplicate");
+    assert_eq!(
+        values(n1.copy()),
+        [b"w"],
+        "the context of the returned value should cover its duplicate"
+    );
 }
 
 #[test]
-fn a_retry_through_the_same_coordinator_mints_nothing() {
+fn retry_through_the_same_coordinator_reuses_its_dot() {
     let mut n1 = Replica::default();
     let first = n1.put(None, "v", 9);
     assert_eq!(n1.put(None, "v", 9), first);
@@ -136,7 +140,7 @@ fn one_request_id_for_two_values_hides_neither() {
 }
 
 #[test]
-fn deletes_without_looking_leave_one_tombstone() {
+fn repeated_deletes_with_empty_context_leave_one_tombstone() {
     let mut n1 = Replica::default();
     n1.put(None, "a", 1);
     for request in 2..9 {
@@ -172,11 +176,11 @@ fn an_actor_is_never_learned_from_a_peer() {
     n1.put(None, "a", 1);
     let mut n2 = Replica { name: 2, ..Default::default() };
     n2.merge(&Object::decode(n1.copy().encode().into()).unwrap());
-    assert_eq!(n2.copy().mine(), None);
+    assert_eq!(n2.copy().local_actor(), None);
 }
 
 #[test]
-fn an_object_is_held_to_what_showing_it_takes() {
+fn object_size_limit_applies_to_uncompressed_values() {
     let mut clock = HybridClock::resume(Counter::default());
     let mut copy = None;
     let mut put = |request| {
@@ -184,7 +188,7 @@ fn an_object_is_held_to_what_showing_it_takes() {
         let (codec, bytes) = (Codec::Zstd, "small".into());
         let length = proto_base::VALUE_BYTES_MAX;
         intent.record.value = Some(Value::Compressed { codec, bytes, length });
-        let minter = Minter {
+        let minter = DotSource {
             incarnation: Incarnation(0),
             clock: &mut clock,
             now_ms: 0,
@@ -197,18 +201,18 @@ fn an_object_is_held_to_what_showing_it_takes() {
         assert!(put(request).unwrap() < Some(1000), "the stored size should be small");
     }
     let refused = put(3).unwrap_err();
-    assert!(matches!(refused, WriteRefused::TooLarge(bytes) if bytes > OBJECT_BYTES_MAX));
+    assert!(matches!(refused, WriteRejection::TooLarge(bytes) if bytes > OBJECT_BYTES_MAX));
 }
 
 #[test]
-fn a_client_may_not_pile_up_siblings_but_may_still_resolve_and_delete() {
+fn sibling_limit_rejects_puts_but_allows_resolution_and_deletes() {
     let mut n1 = Replica::default();
     for request in 0..SIBLINGS_MAX as u128 {
         n1.put(None, "v", request);
     }
     let mut clock = HybridClock::resume(Counter(1 << 40));
-    let mut minter = |copy: Option<Object>, intent: &Intent| {
-        let minter = Minter {
+    let mut minter = |copy: Option<Object>, intent: &WriteIntent| {
+        let minter = DotSource {
             incarnation: Incarnation(0),
             clock: &mut clock,
             now_ms: 0,
@@ -218,7 +222,7 @@ fn a_client_may_not_pile_up_siblings_but_may_still_resolve_and_delete() {
     };
     let blind = intent(Some(Clock::new()), Some("v"), 9999);
     let refused = minter(n1.copy.clone(), &blind).unwrap_err();
-    assert_eq!(refused, WriteRefused::TooManySiblings(SIBLINGS_MAX + 1));
+    assert_eq!(refused, WriteRejection::TooManySiblings(SIBLINGS_MAX + 1));
     let all = n1.copy().clock().clone();
     let resolved = minter(n1.copy.clone(), &intent(Some(all), Some("v"), 10_000)).unwrap();
     assert_eq!(resolved.object.live(0).len(), 1);
@@ -304,7 +308,7 @@ impl History {
         }
     }
 
-    fn coordinate(&mut self, client: usize, at: usize, blind: bool, delete: bool) -> Coordinated {
+    fn coordinate(&mut self, client: usize, at: usize, blind: bool, delete: bool) -> AppliedWrite {
         let (clock, dots) = self.clients[client].clone();
         let (clock, dots) = if blind { Default::default() } else { (clock, dots) };
         let value = (!delete).then_some("v");
@@ -376,7 +380,10 @@ impl History {
         for (replica, model) in self.replicas.iter().zip(&self.models) {
             let empty = Object::default();
             let copy = replica.copy.as_ref().unwrap_or(&empty);
-            assert!(copy.siblings.keys().eq(&model.present), "copy {copy:?} does not match model {model:?}");
+            assert!(
+                copy.siblings.keys().eq(&model.present),
+                "copy {copy:?} does not match model {model:?}"
+            );
             for dot in self.writes.keys() {
                 assert_eq!(copy.clock.covers(*dot), model.known.contains(dot), "{dot:?}");
             }
@@ -403,7 +410,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12_000))]
 
     #[test]
-    fn random_histories_keep_exactly_what_no_context_covers(
+    fn random_histories_keep_exactly_the_writes_that_no_context_covers(
         nodes in 3usize..=5, ops in prop::collection::vec(op(), 1..40)
     ) {
         let mut history = History::new(nodes);
@@ -421,7 +428,7 @@ pub(super) fn related_objects() -> impl Strategy<Value = (Object, Object, Object
         let mut history = History::new(3);
         ops.iter().for_each(|op| history.apply(op));
         let mut copies =
-            history.replicas.into_iter().map(|r| r.copy.unwrap_or_default().with_mine(None));
+            history.replicas.into_iter().map(|r| r.copy.unwrap_or_default().with_local_actor(None));
         (copies.next().unwrap(), copies.next().unwrap(), copies.next().unwrap())
     })
 }

@@ -1,8 +1,8 @@
 //! The touch operation, which sets a new expiry time on an existing version. It creates no dot, so
 //! any write that supersedes the version also supersedes the touch.
 
-use super::metadata::{NEVER, Touch};
-use super::{Coordinated, Object, WriteRefused};
+use super::metadata::{NO_EXPIRY, Touch};
+use super::{AppliedWrite, Object, WriteRejection};
 use crate::version::hlc::Counter;
 use crate::version::vector::Dot;
 
@@ -10,30 +10,31 @@ impl Object {
     /// Sets the expiry of the only value that is visible at `now_ms`.
     pub(super) fn touch(
         mut self,
-        ends_ms: Option<u64>,
+        expires_at_ms: Option<u64>,
         now_ms: u64,
-    ) -> Result<Coordinated, WriteRefused> {
+    ) -> Result<AppliedWrite, WriteRejection> {
         let visible = self.visible(now_ms, |_| 0);
-        let [only] = &visible[..] else { return Err(WriteRefused::NotOneValue(visible.len())) };
-        let (stamp, mut ends_ms) = (self.next_stamp(now_ms), ends_ms.unwrap_or(NEVER));
+        let [only] = &visible[..] else { return Err(WriteRejection::NotOneValue(visible.len())) };
+        let (stamp, mut expires_at_ms) =
+            (self.next_stamp(now_ms), expires_at_ms.unwrap_or(NO_EXPIRY));
         let dots: Vec<Dot> = match self.live_parts(now_ms) {
             None => self.live_siblings(now_ms).map(|(dot, _)| dot).collect(),
             Some(mut parts) => {
                 parts.shards.extend(self.pending_fold());
                 let counter = self.metadata.counter_mut();
-                ends_ms = counter.after_opening(ends_ms);
-                counter.touch(&parts.shards, stamp, ends_ms);
+                expires_at_ms = counter.clamp_expiry(expires_at_ms);
+                counter.touch(&parts.shards, stamp, expires_at_ms);
                 parts.siblings.iter().map(|part| part.dot).collect()
             }
         };
-        self.touch_siblings(dots, Touch { stamp, ends_ms });
-        Ok(Coordinated { object: self, dot: only.dot, ceiling: None })
+        self.touch_siblings(dots, Touch { stamp, expires_at_ms });
+        Ok(AppliedWrite { object: self, dot: only.dot, ceiling: None })
     }
 
     pub(super) fn touch_siblings(&mut self, dots: Vec<Dot>, touch: Touch) {
         let fields = self.metadata.fields_mut();
         fields.touches.extend(dots.into_iter().map(|dot| (dot, touch)));
-        fields.touched_until_ms = fields.touched_until_ms.max(touch.ends_ms);
+        fields.touched_until_ms = fields.touched_until_ms.max(touch.expires_at_ms);
     }
 
     /// Returns a stamp greater than that of every touch in this copy, so that a later touch wins

@@ -1,8 +1,8 @@
 //! The values that a client sees in an object at a given time.
 
-use super::counter::{ShardPart, Window};
-use super::metadata::NEVER;
-use super::{Object, Record, Seen};
+use super::counter::{ExpiryWindow, ShardPart};
+use super::metadata::NO_EXPIRY;
+use super::{CausalContext, Object, Record};
 use crate::id::RequestId;
 use crate::value::Value;
 use crate::version::vector::{Clock, Dot};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// One value as a client sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Visible {
+pub struct VisibleValue {
     /// The write that produced the value; for a counter, the newest increment.
     pub dot: Dot,
     /// The value, with its current expiry.
@@ -19,12 +19,12 @@ pub struct Visible {
     /// Whether the value is the sum of a counter.
     pub is_counter: bool,
     /// The context that covers only this value.
-    pub context: Seen,
+    pub context: CausalContext,
 }
 
 /// The shards and adopted siblings that count toward the current window of a counter.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct Parts {
+pub(super) struct CounterParts {
     pub(super) shards: Vec<ShardPart>,
     pub(super) siblings: Vec<SiblingPart>,
 }
@@ -34,10 +34,10 @@ pub(super) struct Parts {
 pub(super) struct SiblingPart {
     pub(super) dot: Dot,
     pub(super) amount: i64,
-    pub(super) window: Window,
+    pub(super) window: ExpiryWindow,
 }
 
-impl Parts {
+impl CounterParts {
     pub(super) fn is_empty(&self) -> bool {
         self.shards.is_empty() && self.siblings.is_empty()
     }
@@ -48,7 +48,7 @@ impl Parts {
     }
 
     /// Returns the window that ends last, which determines the expiry of the whole counter.
-    pub(super) fn window(&self) -> Option<Window> {
+    pub(super) fn window(&self) -> Option<ExpiryWindow> {
         let siblings = self.siblings.iter().map(|part| part.window);
         self.shards.iter().map(|part| part.span.window).chain(siblings).max()
     }
@@ -61,14 +61,15 @@ impl Parts {
 impl Object {
     /// Returns the values that a client sees at `now_ms`. `checksum` computes the checksum of a
     /// counter's sum.
-    pub fn visible(&self, now_ms: u64, checksum: impl FnOnce(&[u8]) -> u32) -> Vec<Visible> {
+    pub fn visible(&self, now_ms: u64, checksum: impl FnOnce(&[u8]) -> u32) -> Vec<VisibleValue> {
         let plain = self.live_groups(now_ms).into_iter().filter_map(|group| {
             let &(dot, record) = group.first()?;
-            let ends_ms = group.iter().map(|(dot, record)| self.ends_ms(*dot, record)).max()?;
+            let expires_at_ms =
+                group.iter().map(|(dot, record)| self.expires_at_ms(*dot, record)).max()?;
             let mut clock = self.context_of(dot);
-            clock.join(&Clock::of_dots(group.iter().map(|(dot, _)| *dot)));
-            let record = Record { ends_ms: expiry(ends_ms), ..record.clone() };
-            Some(Visible { dot, record, is_counter: false, context: clock.into() })
+            clock.merge(&Clock::from_dots(group.iter().map(|(dot, _)| *dot)));
+            let record = Record { expires_at_ms: expiry(expires_at_ms), ..record.clone() };
+            Some(VisibleValue { dot, record, is_counter: false, context: clock.into() })
         });
         let counter = self.live_parts(now_ms).and_then(|parts| {
             let text = Bytes::from(parts.sum().to_string());
@@ -77,10 +78,15 @@ impl Object {
                 value: Some(Value::Plain(text)),
                 request: RequestId::default(),
                 rank: None,
-                ends_ms: expiry(parts.window()?.ends_ms),
+                expires_at_ms: expiry(parts.window()?.expires_at_ms),
             };
             let dot = parts.dots().max_by_key(|dot| dot.counter)?;
-            Some(Visible { dot, record, is_counter: true, context: self.counter_context(&parts) })
+            Some(VisibleValue {
+                dot,
+                record,
+                is_counter: true,
+                context: self.counter_context(&parts),
+            })
         });
         plain.chain(counter).collect()
     }
@@ -110,19 +116,19 @@ impl Object {
         let Some(shown) = self.siblings.get(&dot) else {
             return Clock::new();
         };
-        let twins = self.siblings.iter().filter(|(_, record)| record.request == shown.request);
-        Clock::of_dots(twins.map(|(dot, _)| *dot))
+        let attempts = self.siblings.iter().filter(|(_, record)| record.request == shown.request);
+        Clock::from_dots(attempts.map(|(dot, _)| *dot))
     }
 
-    pub(super) fn ends_ms(&self, dot: Dot, record: &Record) -> u64 {
-        self.metadata.ends_ms(dot, record.ends_ms)
+    pub(super) fn expires_at_ms(&self, dot: Dot, record: &Record) -> u64 {
+        self.metadata.expires_at_ms(dot, record.expires_at_ms)
     }
 
     /// Returns the siblings that have an unexpired value and are not part of a counter.
     pub(super) fn live_siblings(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Record)> {
         self.siblings.iter().map(|(dot, record)| (*dot, record)).filter(move |(dot, record)| {
             record.value.is_some()
-                && now_ms < self.ends_ms(*dot, record)
+                && now_ms < self.expires_at_ms(*dot, record)
                 && !self.metadata.is_adopted(*dot)
         })
     }
@@ -132,10 +138,10 @@ impl Object {
         let is_counting = self.live_parts(now_ms).is_some();
         let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
         let expired = self.siblings.iter().filter(|(dot, record)| {
-            let ends_ms = self.ends_ms(**dot, record);
+            let expires_at_ms = self.expires_at_ms(**dot, record);
             match self.metadata.is_adopted(**dot) {
-                true => !is_counting || ends_ms <= opened_ms,
-                false => record.value.is_some() && ends_ms <= now_ms,
+                true => !is_counting || expires_at_ms <= opened_ms,
+                false => record.value.is_some() && expires_at_ms <= now_ms,
             }
         });
         expired.map(|(dot, _)| *dot).collect()
@@ -159,30 +165,31 @@ impl Object {
     }
 
     /// Returns the parts of the counter's current window, whether or not it has expired.
-    pub(super) fn parts(&self) -> Parts {
-        let Some(counter) = self.metadata.counter() else { return Parts::default() };
+    pub(super) fn parts(&self) -> CounterParts {
+        let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let opened_ms = counter.opened_ms;
         let siblings = counter.adopted.iter().filter_map(|&dot| {
             let record = self.siblings.get(&dot)?;
-            let window = Window { ends_ms: self.ends_ms(dot, record), opened_ms };
-            let amount = number(record).filter(|_| window.ends_ms > opened_ms)?;
+            let window = ExpiryWindow { expires_at_ms: self.expires_at_ms(dot, record), opened_ms };
+            let amount = parse_integer(record).filter(|_| window.expires_at_ms > opened_ms)?;
             Some(SiblingPart { dot, amount, window })
         });
-        Parts { shards: counter.parts(), siblings: siblings.collect() }
+        CounterParts { shards: counter.parts(), siblings: siblings.collect() }
     }
 
     /// Returns the parts of the counter, if it exists at `now_ms`.
-    pub(super) fn live_parts(&self, now_ms: u64) -> Option<Parts> {
-        Some(self.parts()).filter(|parts| parts.window().is_some_and(|it| now_ms < it.ends_ms))
+    pub(super) fn live_parts(&self, now_ms: u64) -> Option<CounterParts> {
+        Some(self.parts())
+            .filter(|parts| parts.window().is_some_and(|it| now_ms < it.expires_at_ms))
     }
 }
 
-fn expiry(ends_ms: u64) -> Option<u64> {
-    (ends_ms != NEVER).then_some(ends_ms)
+fn expiry(expires_at_ms: u64) -> Option<u64> {
+    (expires_at_ms != NO_EXPIRY).then_some(expires_at_ms)
 }
 
 /// Parses the value of a record as a 64-bit integer.
-pub(crate) fn number(record: &Record) -> Option<i64> {
+pub(crate) fn parse_integer(record: &Record) -> Option<i64> {
     match &record.value {
         Some(Value::Plain(text)) => str::from_utf8(text).ok()?.trim().parse().ok(),
         _ => None, // a tombstone, or compressed and therefore longer than any integer

@@ -1,7 +1,9 @@
 //! Client writes, and how the coordinator applies them to its own copy.
 
 use super::encoding::SIBLING_BYTES;
-use super::{Mine, OBJECT_BYTES_MAX, Object, Rank, Record, SIBLINGS_MAX, Scope, Seen};
+use super::{
+    CausalContext, ContextScope, LocalActor, OBJECT_BYTES_MAX, Object, Rank, Record, SIBLINGS_MAX,
+};
 use crate::id::Incarnation;
 use crate::version::hlc::{Counter, HybridClock};
 use crate::version::vector::{Actor, Clock, Dot};
@@ -16,12 +18,12 @@ pub const EXPIRED_MAX: usize = 1024;
 
 /// A put, delete, increment or touch that the coordinator is to apply.
 #[derive(Clone, Debug)]
-pub struct Intent {
+pub struct WriteIntent {
     /// The kind of write.
-    pub action: Action,
+    pub action: WriteAction,
     /// The writer's causal context. For a delete, `None` covers everything that the coordinating
     /// replica stores.
-    pub context: Option<Seen>,
+    pub context: Option<CausalContext>,
     /// The value or tombstone. Increments and touches use only its request ID and expiry time.
     pub record: Record,
     /// Whether every member of the cluster supports object metadata.
@@ -32,7 +34,7 @@ pub struct Intent {
 
 /// The kind of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Action {
+pub enum WriteAction {
     /// A put or a delete.
     Write,
     /// An increment by this amount.
@@ -66,7 +68,7 @@ pub enum ReadCoverage {
 impl ReadCoverage {
     /// Returns the coverage of a read to which `responded` of `replicas` replicas responded, given
     /// the write quorum.
-    pub fn of(responded: usize, replicas: usize, w: u8) -> Self {
+    pub fn from_responses(responded: usize, replicas: usize, w: u8) -> Self {
         match responded {
             _ if responded >= replicas => Self::All,
             _ if responded + usize::from(w) > replicas => Self::Quorum,
@@ -75,18 +77,18 @@ impl ReadCoverage {
     }
 }
 
-impl Intent {
+impl WriteIntent {
     /// Creates a put or delete for a cluster that does not use object metadata.
     pub fn new(context: Option<Clock>, record: Record) -> Self {
-        let context = context.map(Seen::from);
-        Self { action: Action::Write, context, record, uses_metadata: false, read: None }
+        let context = context.map(CausalContext::from);
+        Self { action: WriteAction::Write, context, record, uses_metadata: false, read: None }
     }
 
     /// Returns whether the coordinator must read the replicas first, regardless of what its own
     /// copy holds.
     pub fn needs_read(&self) -> bool {
-        let is_abridged = self.context.as_ref().is_some_and(Seen::is_abridged);
-        self.action != Action::Write || (is_abridged && self.record.rank.is_none())
+        let is_abridged = self.context.as_ref().is_some_and(CausalContext::is_abridged);
+        self.action != WriteAction::Write || (is_abridged && self.record.rank.is_none())
     }
 
     /// Returns the approximate memory use of the write, in bytes.
@@ -96,7 +98,7 @@ impl Intent {
     }
 
     /// Returns the coordinator's copy, merged with what it read from the replicas.
-    pub(super) fn base(&self, local: Option<Object>) -> Object {
+    pub(super) fn base_object(&self, local: Option<Object>) -> Object {
         let mut object = local.unwrap_or_default();
         if let Some(read) = &self.read {
             object.merge(&read.merged);
@@ -107,7 +109,7 @@ impl Intent {
 
 /// The node state, time and randomness needed to generate a dot.
 #[derive(Debug)]
-pub struct Minter<'a> {
+pub struct DotSource<'a> {
     /// The node's incarnation.
     pub incarnation: Incarnation,
     /// The node's hybrid logical clock.
@@ -120,7 +122,7 @@ pub struct Minter<'a> {
 
 /// The result of applying a client write at its coordinator.
 #[derive(Debug)]
-pub struct Coordinated {
+pub struct AppliedWrite {
     /// The object to store here and send to the other replicas.
     pub object: Object,
     /// The write's dot. For a retry, this is the dot of the first attempt; for a touch, it is the
@@ -130,33 +132,32 @@ pub struct Coordinated {
     pub ceiling: Option<Counter>,
 }
 
-impl Coordinated {
+impl AppliedWrite {
     /// Returns the causal context for the response to the client.
-    pub fn context(&self, intent: &Intent, now_ms: u64) -> Seen {
-        let nothing = Clock::new();
-        let before = intent.context.as_ref().map_or(&nothing, |seen| &seen.clock);
-        let is_legacy_add = intent.action != Action::Touch && !self.object.metadata.has_counter();
-        match intent.action == Action::Write || is_legacy_add {
+    pub fn context(&self, intent: &WriteIntent, now_ms: u64) -> CausalContext {
+        let empty = Clock::new();
+        let before = intent.context.as_ref().map_or(&empty, |seen| &seen.clock);
+        let is_legacy_add =
+            intent.action != WriteAction::Touch && !self.object.metadata.has_counter();
+        match intent.action == WriteAction::Write || is_legacy_add {
             true => self.object.context_after(self.dot, before),
-            false => self.object.context(Scope::VisibleAt(now_ms)),
+            false => self.object.context(ContextScope::VisibleAt(now_ms)),
         }
     }
 }
 
 /// The reason a client write was rejected. The object is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteRefused {
+pub enum WriteRejection {
     /// The write would exceed the maximum number of siblings.
     #[error("the key would have {0} concurrent values, exceeding the limit of {SIBLINGS_MAX}")]
     TooManySiblings(usize),
     /// The total size of the siblings would exceed the limit.
-    #[error(
-        "the key's values would total {0} bytes, exceeding the limit of {OBJECT_BYTES_MAX}"
-    )]
+    #[error("the key's values would total {0} bytes, exceeding the limit of {OBJECT_BYTES_MAX}")]
     TooLarge(usize),
     /// The value cannot be incremented, because it is not an integer or the sum would overflow.
     #[error("the value is not a 64-bit integer, or the sum would overflow")]
-    NoNumber,
+    NotANumber,
     /// A touch requires exactly one value, but the key has this many.
     #[error("a touch requires exactly one value, but the key has {0}")]
     NotOneValue(usize),
@@ -178,51 +179,58 @@ impl Object {
     /// Applies a put, delete or touch at its coordinator, whose own copy is `local`.
     pub fn coordinate(
         local: Option<Self>,
-        intent: &Intent,
-        minter: Minter<'_>,
-    ) -> Result<Coordinated, WriteRefused> {
-        let (mut object, now_ms) = (intent.base(local), minter.now_ms);
-        if intent.action == Action::Touch {
-            return object.touch(intent.record.ends_ms, now_ms);
+        intent: &WriteIntent,
+        dot_source: DotSource<'_>,
+    ) -> Result<AppliedWrite, WriteRejection> {
+        let (mut object, now_ms) = (intent.base_object(local), dot_source.now_ms);
+        if intent.action == WriteAction::Touch {
+            return object.touch(intent.record.expires_at_ms, now_ms);
         }
-        if let Some(dot) = object.already_holds(intent) {
-            return Ok(Coordinated { object, dot, ceiling: None });
+        if let Some(dot) = object.find_earlier_attempt(intent) {
+            return Ok(AppliedWrite { object, dot, ceiling: None });
         }
         // The coordinating node may not know yet that a concurrent creation made this keyspace
         // last-write-wins.
-        let above = || object.newest().map(|(held, _)| Rank::now(now_ms, Some(held)));
+        let above = || object.ranked_write().map(|(held, _)| Rank::now(now_ms, Some(held)));
         if let Some(rank) = intent.record.rank.or_else(above) {
-            let (dot, ceiling) = object.mint(minter, Counter::default());
-            let mut object = object.outrank(&intent.record, rank, dot);
+            let (dot, ceiling) = object.next_dot(dot_source, Counter::default());
+            let mut object = object.apply_ranked(&intent.record, rank, dot);
             object.prune_metadata();
-            return Ok(Coordinated { object, dot, ceiling });
+            return Ok(AppliedWrite { object, dot, ceiling });
         }
         let before = object.live(now_ms).len();
-        let seen = intent.context.as_ref().map_or(&object.clock, |seen| &seen.clock).newest();
+        let seen = intent.context.as_ref().map_or(&object.clock, |seen| &seen.clock).max_counter();
         object.supersede(intent.context.as_ref(), now_ms)?;
-        object.remove_dead(intent, now_ms)?;
+        object.remove_tombstones_and_expired(intent, now_ms)?;
         object.check_limits(&intent.record, before, now_ms)?;
 
         // Generate the dot only after all checks pass, because a new clock ceiling would be lost if
         // the write were then rejected.
-        let (dot, ceiling) = object.mint(minter, seen);
+        let (dot, ceiling) = object.next_dot(dot_source, seen);
         object.siblings.insert(dot, intent.record.clone());
         object.clock.advance(dot);
-        Ok(Coordinated { object, dot, ceiling })
+        Ok(AppliedWrite { object, dot, ceiling })
     }
 
     /// Generates a dot for this replica's actor with a counter above `seen`. Also returns the clock
     /// ceiling to persist with it, if any.
-    pub(super) fn mint(&mut self, minter: Minter<'_>, seen: Counter) -> (Dot, Option<Counter>) {
-        let Minter { incarnation, clock, now_ms, fresh_actor } = minter;
-        let mine = self.mine.filter(|mine| mine.incarnation == incarnation);
-        let mine = *self.mine.insert(mine.unwrap_or(Mine { incarnation, actor: fresh_actor }));
-        let (counter, ceiling) = clock.mint(now_ms, seen);
-        (Dot { actor: mine.actor, counter }, ceiling)
+    pub(super) fn next_dot(
+        &mut self,
+        dot_source: DotSource<'_>,
+        seen: Counter,
+    ) -> (Dot, Option<Counter>) {
+        let DotSource { incarnation, clock, now_ms, fresh_actor } = dot_source;
+        let local_actor =
+            self.local_actor.filter(|local_actor| local_actor.incarnation == incarnation);
+        let local_actor = *self
+            .local_actor
+            .insert(local_actor.unwrap_or(LocalActor { incarnation, actor: fresh_actor }));
+        let (counter, ceiling) = clock.next_counter(now_ms, seen);
+        (Dot { actor: local_actor.actor, counter }, ceiling)
     }
 
     /// Returns the dot of an earlier attempt of the same write, if it is still a sibling.
-    fn already_holds(&self, intent: &Intent) -> Option<Dot> {
+    fn find_earlier_attempt(&self, intent: &WriteIntent) -> Option<Dot> {
         let request = intent.record.request;
         self.siblings
             .iter()
@@ -237,17 +245,24 @@ impl Object {
     /// Removes tombstones and expired values, which would otherwise accumulate under blind writes. The
     /// clock still covers them, so every replica will drop them. An expired value must therefore stay for
     /// as long as another replica may have extended it.
-    pub(super) fn remove_dead(&mut self, intent: &Intent, now_ms: u64) -> Result<(), WriteRefused> {
+    pub(super) fn remove_tombstones_and_expired(
+        &mut self,
+        intent: &WriteIntent,
+        now_ms: u64,
+    ) -> Result<(), WriteRejection> {
         let mut expired = self.expired_siblings(now_ms);
         let kept = match intent.read.as_ref().map(|read| read.coverage) {
             _ if !intent.uses_metadata || expired.is_empty() => 0,
-            None => return Err(WriteRefused::NeedsRead),
+            None => return Err(WriteRejection::NeedsRead),
             Some(ReadCoverage::All) => 0,
             Some(ReadCoverage::Quorum) => EXPIRED_KEPT,
             Some(ReadCoverage::Partial) => expired.len(),
         };
-        if kept >= EXPIRED_MAX && intent.action == Action::Write && intent.record.value.is_some() {
-            return Err(WriteRefused::TooManyExpired);
+        if kept >= EXPIRED_MAX
+            && intent.action == WriteAction::Write
+            && intent.record.value.is_some()
+        {
+            return Err(WriteRejection::TooManyExpired);
         }
         // Keep the oldest values, because a replica that has long been unreachable can have touched
         // only those.
@@ -265,14 +280,14 @@ impl Object {
         new: &Record,
         siblings_before: usize,
         now_ms: u64,
-    ) -> Result<(), WriteRefused> {
+    ) -> Result<(), WriteRejection> {
         let Some(value) = &new.value else { return Ok(()) };
         let siblings = self.live(now_ms).len() + 1;
         if siblings > SIBLINGS_MAX && siblings > siblings_before {
-            return Err(WriteRefused::TooManySiblings(siblings));
+            return Err(WriteRejection::TooManySiblings(siblings));
         }
-        match self.shown_len() + SIBLING_BYTES + value.length() {
-            bytes if bytes > OBJECT_BYTES_MAX => Err(WriteRefused::TooLarge(bytes)),
+        match self.uncompressed_len() + SIBLING_BYTES + value.length() {
+            bytes if bytes > OBJECT_BYTES_MAX => Err(WriteRejection::TooLarge(bytes)),
             _ => Ok(()),
         }
     }

@@ -23,16 +23,16 @@ const QUORUMS: [(u8, u8, u8); 15] = [
 ];
 
 impl Sim {
-    pub(super) fn change(&mut self) {
-        let acting = self.acting();
-        let Some(at) = self.rng.pick(&acting).filter(|_| self.commits_left > 0) else { return };
+    pub(super) fn commit_random_change(&mut self) {
+        let active = self.active_nodes();
+        let Some(at) = self.rng.pick(&active).filter(|_| self.commits_left > 0) else { return };
         match self.rng.below(12) {
-            0..3 => self.add(at),
-            3..5 => self.remove(at),
-            5 => self.lose(at),
-            6..8 => self.replace(at),
+            0..3 => self.add_node(at),
+            3..5 => self.remove_node(at),
+            5 => self.kill_and_remove_node(at),
+            6..8 => self.replace_node(at),
             8..10 => self.set_quorum(at),
-            _ => self.cancel(at),
+            _ => self.cancel_change(at),
         }
     }
 
@@ -41,21 +41,22 @@ impl Sim {
         let base = before.map(|before| (before.members(), before.tables()));
         // The note gives otherwise identical changes distinct layout IDs.
         let note = vec![at as u8, self.commits_left as u8];
-        let Ok(child) = history.head().changed(changes, note, base) else { return false };
+        let Ok(child) = history.head().with_changes(changes, note, base) else { return false };
         if self.is_at_risk(&child) || self.removes_too_many(&child) {
             return false;
         }
         let Ok(next) = history.with_child(child) else { return false };
         self.commits_left -= 1;
-        self.counts.commits += 1;
-        self.note(|_| format!("n{at} commits {changes:?}"));
-        self.grow(at, next);
+        self.stats.commits += 1;
+        self.trace_event(|_| format!("n{at} commits {changes:?}"));
+        self.set_history(at, next);
         true
     }
 
     /// Returns whether dead nodes could make up a whole write quorum in the child layout.
     fn is_at_risk(&self, child: &Layout) -> bool {
-        let keyspace = child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
+        let keyspace =
+            child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
         self.keys.iter().any(|token| {
             let row = child.replicas(keyspace.n, child.partition_of(*token));
             let dead = row.filter(|member| self.nodes[node_of(member.uid)].is_dead).count();
@@ -72,7 +73,7 @@ impl Sim {
     }
 
     /// Returns a random node that has never been a member.
-    fn spare(&mut self) -> Option<Member> {
+    fn unused_node(&mut self) -> Option<Member> {
         let is_new = |at: &usize| {
             let had = |node: &Node| {
                 let mut layouts = node.history.layouts().iter();
@@ -85,20 +86,20 @@ impl Sim {
         self.rng.pick(&spare).map(member)
     }
 
-    fn someone(&mut self, at: usize) -> Option<Uid> {
+    fn random_member(&mut self, at: usize) -> Option<Uid> {
         let members = self.nodes[at].history.head().members();
         let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
         self.rng.pick(&uids)
     }
 
-    fn add(&mut self, at: usize) {
-        if let Some(member) = self.spare() {
+    fn add_node(&mut self, at: usize) {
+        if let Some(member) = self.unused_node() {
             self.commit(at, &[Change::Add(member)], None);
         }
     }
 
-    fn remove(&mut self, at: usize) {
-        if let Some(uid) = self.someone(at) {
+    fn remove_node(&mut self, at: usize) {
+        if let Some(uid) = self.random_member(at) {
             self.commit(at, &[Change::Remove { uid, lost: false }], None);
         }
     }
@@ -108,20 +109,22 @@ impl Sim {
     /// The removing node must know every layout that the dead node knew. Otherwise another node
     /// could have copied its data only from the dead node, for a change that the remaining replicas
     /// never learned of, and would miss the writes that they acknowledge later.
-    fn lose(&mut self, at: usize) {
-        let Some(victim) = self.someone(at).filter(|victim| *victim != uid(at)) else { return };
-        if self.nodes.iter().any(|node| node.is_dead || !node.registers.has_vote()) {
+    fn kill_and_remove_node(&mut self, at: usize) {
+        let Some(victim) = self.random_member(at).filter(|victim| *victim != uid(at)) else {
+            return;
+        };
+        if self.nodes.iter().any(|node| node.is_dead || !node.registers.is_eligible()) {
             return;
         }
         let dying = node_of(victim);
         let ours = &self.nodes[at].history;
-        if ours.join(&self.nodes[dying].history).is_ok_and(|both| both != **ours) {
+        if ours.merge(&self.nodes[dying].history).is_ok_and(|both| both != **ours) {
             return;
         }
         self.nodes[dying].is_dead = true;
         let change = [Change::Remove { uid: victim, lost: true }];
         // Occasionally accept the resulting data loss.
-        let loses = self.too_many_dead();
+        let loses = self.has_too_many_dead();
         let is_allowed = !loses || (!self.is_linearizable() && self.rng.one_in(4));
         if !is_allowed || !self.commit(at, &change, None) {
             self.nodes[dying].is_dead = false;
@@ -137,17 +140,18 @@ impl Sim {
             let held = alive.fold(0, |held, one| held | self.nodes[one].copies[key]);
             let gone = self.nodes[dying].copies[key] & !held;
             let w = configs.iter().map(|it| it.w).max().unwrap_or_default();
-            let by_w = (0..self.asked.len()).filter(|it| self.asked[*it].is_none_or(|of| of >= w));
-            let kept = by_w.fold(0, |kept: Held, write| kept | 1 << write) & self.acked[key];
+            let by_w = (0..self.requested_w.len())
+                .filter(|it| self.requested_w[*it].is_none_or(|of| of >= w));
+            let kept = by_w.fold(0, |kept: WriteMask, write| kept | 1 << write) & self.acked[key];
             assert!(loses || kept & gone == 0, "{:b} of k{key} has {configs:?}", kept & gone);
-            self.gone[key] |= gone;
+            self.lost_writes[key] |= gone;
         }
         self.nodes[dying].is_up = false;
-        self.forget(dying);
+        self.clear_volatile_state(dying);
     }
 
-    fn replace(&mut self, at: usize) {
-        if let (Some(uid), Some(with)) = (self.someone(at), self.spare()) {
+    fn replace_node(&mut self, at: usize) {
+        if let (Some(uid), Some(with)) = (self.random_member(at), self.unused_node()) {
             self.commit(at, &[Change::Replace { uid, with, lost: false }], None);
         }
     }
@@ -168,7 +172,7 @@ impl Sim {
     }
 
     /// Reverts a change in progress, restoring the previous placement.
-    fn cancel(&mut self, at: usize) {
+    fn cancel_change(&mut self, at: usize) {
         let history = Arc::clone(&self.nodes[at].history);
         let of_one = |layout: &&Arc<Layout>| layout.parents().len() == 1;
         let layouts: Vec<&Arc<Layout>> = history.layouts().iter().filter(of_one).collect();
@@ -187,7 +191,8 @@ impl Sim {
             }
         }
         let policy = |layout: &Layout| {
-            let policy = layout.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
+            let policy =
+                layout.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
             Keyspace { stamp: 0, ..policy.clone() }
         };
         if policy(before) != policy(of_op) {

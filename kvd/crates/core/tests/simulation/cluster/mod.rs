@@ -10,20 +10,20 @@
 //! At the end, all faults are healed, and the cluster must settle without losing data.
 
 mod changes;
-mod moves;
 /// The linearizability checker for client histories.
 #[path = "../../../../../../tests/src/check/linearizability.rs"]
 #[allow(dead_code, unreachable_pub, reason = "it is a module of another crate too")]
-mod one_order;
+mod linearizability;
+mod moves;
 mod registers;
 mod replica;
 mod requests;
 
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::paxos::Register;
-use kvd_core::placement::history::{History, Part};
+use kvd_core::placement::history::{History, KeyspacePartition};
 use kvd_core::placement::layout::{
-    Conflicts, DEFAULT_KEYSPACE, Keyspace, Layout, Member, Mode, VALUE_BYTES_MAX,
+    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, Member, Mode, VALUE_BYTES_MAX,
 };
 use kvd_core::version::vector::Dot;
 use proto_base::token::Token;
@@ -48,7 +48,7 @@ const ROUNDS_MAX: usize = 60;
 
 /// The initial replication settings and size of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Setting {
+pub(crate) struct ClusterSpec {
     /// The replication factor.
     pub(crate) n: u8,
     /// The write quorum.
@@ -58,7 +58,7 @@ pub(crate) struct Setting {
     /// The initial number of members.
     pub(crate) members: usize,
     /// Whether the keyspace is linearizable.
-    pub(crate) agrees: bool,
+    pub(crate) is_linearizable: bool,
 }
 
 /// A bug that is deliberately injected into the simulated daemon.
@@ -78,37 +78,37 @@ pub(crate) enum Bug {
     SloppyCounted,
     /// A new replica synchronizes with only N-W+1 replicas, and so misses writes that were
     /// acknowledged with a smaller W.
-    LevelWithEnough,
+    SyncWithMinimum,
     /// A node that lost its data takes part in quorums immediately.
-    ForgetfulVote,
+    VotesAfterDataLoss,
 }
 
 /// The statistics of a successful run.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Counts {
+pub(crate) struct RunStats {
     /// The number of acknowledged writes.
     pub(crate) acked: u64,
     /// The number of successful gets.
     pub(crate) read: u64,
     /// The number of successful gets of a key that had several configs.
-    pub(crate) read_moving: u64,
+    pub(crate) read_in_transition: u64,
     /// The number of committed changes.
     pub(crate) commits: u64,
     /// The number of layouts superseded by the end of the run, including merges.
     pub(crate) layouts: u64,
     /// The number of copies dropped after a handoff.
-    pub(crate) given_up: u64,
+    pub(crate) dropped_copies: u64,
 }
 
-impl Counts {
+impl RunStats {
     /// Adds the statistics of another run.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acked += other.acked;
         self.read += other.read;
-        self.read_moving += other.read_moving;
+        self.read_in_transition += other.read_in_transition;
         self.commits += other.commits;
         self.layouts += other.layouts;
-        self.given_up += other.given_up;
+        self.dropped_copies += other.dropped_copies;
     }
 }
 
@@ -159,24 +159,24 @@ impl Rng {
 }
 
 /// A set of writes, with one bit per write.
-type Held = u64;
+type WriteMask = u64;
 
 struct Node {
     is_up: bool,
     /// Whether the node has failed permanently and was removed as lost.
     is_dead: bool,
     history: Arc<History>,
-    copies: Vec<Held>,
+    copies: Vec<WriteMask>,
     registers: registers::Registers,
     /// The hints held for other nodes. Strict gets never read them.
-    hints: Vec<Held>,
-    sync: Option<moves::Sync>,
-    giving: Option<moves::Giving>,
+    hints: Vec<WriteMask>,
+    sync: Option<moves::SyncState>,
+    handoff: Option<moves::Handoff>,
 }
 
 /// The layouts that a write's coordinator knows: its newest layout and the origins of the replica
 /// sets that it writes to.
-type Known = (LayoutId, Arc<[LayoutId]>);
+type KnownLayouts = (LayoutId, Arc<[LayoutId]>);
 
 #[derive(Clone)]
 struct Envelope {
@@ -184,25 +184,25 @@ struct Envelope {
     to: usize,
     /// The sender's start count.
     starts: u64,
-    body: Body,
+    body: Message,
 }
 
 #[derive(Clone)]
-enum Body {
+enum Message {
     Gossip(Arc<History>),
     /// Stores the object of a put or a read repair.
     Store {
         op: u64,
         key: usize,
-        copy: Held,
-        known: Known,
+        copy: WriteMask,
+        known: KnownLayouts,
     },
     Hint {
         op: u64,
         key: usize,
-        copy: Held,
+        copy: WriteMask,
     },
-    Stored {
+    StoreResponse {
         op: u64,
         is_stale: bool,
     },
@@ -212,42 +212,42 @@ enum Body {
         under: LayoutId,
     },
     /// The response to a read. `copy` is `None` if the replica rejected it.
-    Copy {
+    ReadResponse {
         op: u64,
-        copy: Option<Held>,
+        copy: Option<WriteMask>,
     },
-    Compare(moves::Compare),
-    Compared {
-        compare: moves::Compare,
+    SyncRequest(moves::SyncMessage),
+    SyncResponse {
+        compare: moves::SyncMessage,
         /// The replica's copy, or `None` if it rejected the request.
-        copy: Option<moves::Copy>,
+        copy: Option<moves::KeyCopy>,
     },
-    Rescue {
-        giving: u64,
+    HandoffRequest {
+        handoff: u64,
         key: usize,
-        copy: moves::Copy,
+        copy: moves::KeyCopy,
     },
-    Rescued {
-        giving: u64,
-        copy: moves::Copy,
+    HandoffResponse {
+        handoff: u64,
+        copy: moves::KeyCopy,
     },
     /// A Paxos request. An acceptor also sends it to itself to simulate a delay between validation
     /// and storage.
-    Ask {
+    PaxosRequest {
         op: u64,
-        it: registers::Question,
+        request: registers::AcceptorMessage,
     },
-    Told {
+    PaxosResponse {
         op: u64,
-        is_take: bool,
-        said: registers::Said,
+        is_accept: bool,
+        response: registers::AcceptorResponse,
     },
-    Look {
+    RegisterRead {
         op: u64,
         key: usize,
         under: LayoutId,
     },
-    Looked {
+    RegisterReadResponse {
         op: u64,
         copy: Option<Register>,
     },
@@ -262,7 +262,7 @@ enum Body {
         register: Register,
         under: LayoutId,
     },
-    Repaired {
+    RepairResponse {
         key: usize,
         register: Register,
         under: LayoutId,
@@ -270,7 +270,7 @@ enum Body {
     },
     /// A message from a node to itself that drops its copy after a handoff.
     Drop {
-        giving: u64,
+        handoff: u64,
     },
 }
 
@@ -287,43 +287,43 @@ pub(crate) struct Sim {
     ops: BTreeMap<u64, Op>,
     next_id: u64,
     proposals: BTreeMap<u64, registers::Proposal>,
-    requests: Vec<registers::Request>,
+    requests: Vec<registers::ClientRequest>,
     /// For each key, the versions that clients have seen and the state that each one left.
-    contexts: Vec<Vec<(Dot, one_order::State)>>,
+    contexts: Vec<Vec<(Dot, linearizability::State)>>,
     /// A logical clock that advances with every client request and response.
     now: u64,
     /// For each key, the writes acknowledged so far.
-    acked: Vec<Held>,
+    acked: Vec<WriteMask>,
     /// For each write, the W that the request specified, if any.
-    asked: Vec<Option<u8>>,
+    requested_w: Vec<Option<u8>>,
     /// For each key, the writes that only a dead node had.
-    gone: Vec<Held>,
+    lost_writes: Vec<WriteMask>,
     /// For each key, the writes that gets have returned and that no later get may miss.
-    seen: Vec<Held>,
+    seen: Vec<WriteMask>,
     /// Whether unreachable nodes are treated as dead during synchronization.
-    takes_for_dead: bool,
+    treats_unreachable_as_dead: bool,
     /// Whether a live node was treated as dead, so that writes with a reduced W may be missed while
     /// it is unreachable.
-    has_missed: bool,
+    has_skipped_live_node: bool,
     commits_left: usize,
     /// The inverse probability of gossiping. Higher values keep the nodes' histories different for
     /// longer.
     gossips_one_in: usize,
     /// The node, if any, that learns about layouts only when it asks for them.
-    deaf: usize,
+    isolated_from_gossip: usize,
     /// Whether to check that reads are monotonic. Set by `KVD_SIM_MONO`.
     monotonic: bool,
     healed: bool,
     /// Whether an operator has removed the last node that held some write.
     has_lost_data: bool,
-    counts: Counts,
+    stats: RunStats,
     failure: Option<Failure>,
     trace: Option<Vec<String>>,
 }
 
 /// Returns the initial layout for a cluster. Callers plan it once and reuse it for all seeds.
-pub(crate) fn first_layout(setting: Setting) -> Layout {
-    let Setting { n, w, r, members, agrees } = setting;
+pub(crate) fn first_layout(setting: ClusterSpec) -> Layout {
+    let ClusterSpec { n, w, r, members, is_linearizable: agrees } = setting;
     let default = Keyspace {
         name: DEFAULT_KEYSPACE.into(),
         n,
@@ -331,14 +331,14 @@ pub(crate) fn first_layout(setting: Setting) -> Layout {
         w,
         mode: Mode::Strict,
         compression: None,
-        conflicts: if agrees { Conflicts::Never } else { Conflicts::Siblings },
+        conflicts: if agrees { ConflictPolicy::Linearizable } else { ConflictPolicy::Siblings },
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
         value_bytes_max: VALUE_BYTES_MAX,
         stamp: 0,
         generation: 0,
-        made_as: None,
+        original_name: None,
     };
     Layout::genesis("sim", (0..members).map(member).collect(), default).unwrap()
 }
@@ -367,7 +367,7 @@ pub(crate) fn run(
     seed: u64,
     bug: Option<Bug>,
     traced: bool,
-) -> (Result<Counts, Failure>, Vec<String>) {
+) -> (Result<RunStats, Failure>, Vec<String>) {
     let mut sim = Sim::new(first, seed, bug, traced);
     for _ in 0..STEPS {
         sim.step();
@@ -376,7 +376,7 @@ pub(crate) fn run(
         }
     }
     if sim.failure.is_none() && sim.is_linearizable() {
-        sim.check_order();
+        sim.check_linearizability();
     }
     // An injected bug must be detected through client-visible behavior, so skip the check that the
     // cluster settles.
@@ -386,7 +386,7 @@ pub(crate) fn run(
     let trace = sim.trace.take().unwrap_or_default();
     match sim.failure {
         Some(failure) => (Err(failure), trace),
-        None => (Ok(sim.counts), trace),
+        None => (Ok(sim.stats), trace),
     }
 }
 
@@ -401,7 +401,7 @@ impl Sim {
             registers: registers::Registers::new(),
             hints: vec![0; KEYS],
             sync: None,
-            giving: None,
+            handoff: None,
         };
         // Put the keys in different partitions by using the key's number as the token's first bit.
         let mut token = |key: usize| {
@@ -412,13 +412,18 @@ impl Sim {
         Self {
             keys,
             commits_left: 1 + rng.below(6),
-            deaf: rng.below(2 * first.head().members().len()),
+            isolated_from_gossip: rng.below(2 * first.head().members().len()),
             gossips_one_in: 1 << (2 * rng.below(4)),
-            takes_for_dead: rng.one_in(2),
+            treats_unreachable_as_dead: rng.one_in(2),
             monotonic: std::env::var("KVD_SIM_MONO").is_ok(),
             rng,
             bug,
-            keyspace: *first.head().keyspaces().keys().next().expect("the layout should have a keyspace"),
+            keyspace: *first
+                .head()
+                .keyspaces()
+                .keys()
+                .next()
+                .expect("the layout should have a keyspace"),
             nodes: (0..NODES).map(|_| node()).collect(),
             group: vec![0; NODES],
             net: Vec::new(),
@@ -430,36 +435,36 @@ impl Sim {
             now: 0,
             acked: vec![0; KEYS],
             seen: vec![0; KEYS],
-            asked: Vec::new(),
-            gone: vec![0; KEYS],
-            has_missed: false,
+            requested_w: Vec::new(),
+            lost_writes: vec![0; KEYS],
+            has_skipped_live_node: false,
             healed: false,
             has_lost_data: false,
-            counts: Counts::default(),
+            stats: RunStats::default(),
             failure: None,
             trace: traced.then(Vec::new),
         }
     }
 
-    fn note(&mut self, say: impl FnOnce(&Self) -> String) {
-        let line = self.trace.is_some().then(|| say(self));
+    fn trace_event(&mut self, describe: impl FnOnce(&Self) -> String) {
+        let line = self.trace.is_some().then(|| describe(self));
         if let Some(trace) = &mut self.trace {
             trace.extend(line);
         }
     }
 
-    fn fails(&mut self, failure: Failure) {
-        self.note(|_| format!("{failure:?}"));
+    fn record_failure(&mut self, failure: Failure) {
+        self.trace_event(|_| format!("{failure:?}"));
         // Losing data that only lost nodes held is expected, but the cluster must still make
         // progress.
         let is_of_data = matches!(failure, Failure::Stale(_) | Failure::Lost(_));
-        let by_right = is_of_data && (self.has_lost_data || self.too_many_dead());
-        if self.failure.is_none() && !by_right {
+        let is_expected = is_of_data && (self.has_lost_data || self.has_too_many_dead());
+        if self.failure.is_none() && !is_expected {
             self.failure = Some(failure);
         }
     }
 
-    fn id(&mut self) -> u64 {
+    fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
@@ -468,22 +473,22 @@ impl Sim {
         self.nodes[at].history.layouts().iter().any(|layout| layout.member(uid(at)).is_some())
     }
 
-    fn reaches(&self, from: usize, to: usize) -> bool {
+    fn can_reach(&self, from: usize, to: usize) -> bool {
         self.nodes[from].is_up && self.nodes[to].is_up && self.group[from] == self.group[to]
     }
 
     /// Returns the nodes that are up and, according to their own history, belong to the cluster.
-    fn acting(&self) -> Vec<usize> {
+    fn active_nodes(&self) -> Vec<usize> {
         (0..NODES).filter(|at| self.nodes[*at].is_up && self.is_member(*at)).collect()
     }
 
-    fn parts(&self, history: &History) -> Vec<Part> {
-        let bits = history.bits();
+    fn key_partitions(&self, history: &History) -> Vec<KeyspacePartition> {
+        let bits = history.partition_bits();
         self.keys.iter().map(|token| (self.keyspace, token.partition(bits))).collect()
     }
 
     fn key_of(&self, history: &History, partition: u32) -> usize {
-        let bits = history.bits();
+        let bits = history.partition_bits();
         let key = (0..KEYS).find(|key| self.keys[*key].partition(bits) == partition);
         key.expect("the partition should contain a simulated key")
     }
@@ -492,28 +497,28 @@ impl Sim {
 
     fn step(&mut self) {
         match self.rng.below(100) {
-            0..55 => self.deliver_some(),
+            0..55 => self.deliver_random(),
             55..63 => self.begin_put(),
             63..73 => self.begin_get(),
             73..79 if self.rng.one_in(self.gossips_one_in) => self.gossip(),
-            73..90 => self.work_somewhere(),
-            90..94 => self.change(),
-            94..95 => self.cut(),
+            73..90 => self.rebalance_random_node(),
+            90..94 => self.commit_random_change(),
+            94..95 => self.partition_network(),
             95..96 if self.is_linearizable() && self.rng.one_in(3) => self.lose_data(),
             95..96 => self.crash(),
             96..97 => self.restart(),
-            _ => self.lose_patience(),
+            _ => self.time_out_request(),
         }
     }
 
-    fn send(&mut self, from: usize, to: usize, body: Body) {
+    fn send(&mut self, from: usize, to: usize, body: Message) {
         let starts = self.nodes[from].registers.starts[from];
         self.net.push(Envelope { from, to, starts, body });
     }
 
-    fn deliver_some(&mut self) {
+    fn deliver_random(&mut self) {
         if self.net.is_empty() {
-            return self.work_somewhere();
+            return self.rebalance_random_node();
         }
         // Deliver the oldest message or a random one.
         let at = if self.rng.one_in(3) { 0 } else { self.rng.below(self.net.len()) };
@@ -530,131 +535,145 @@ impl Sim {
 
     fn deliver(&mut self, Envelope { from, to, starts, body }: Envelope) {
         let is_cut = !self.nodes[to].is_up || self.group[from] != self.group[to];
-        if is_cut || !self.is_of_this_life((from, to), starts) {
+        if is_cut || !self.is_from_latest_start((from, to), starts) {
             return;
         }
-        let tells = matches!(body, Body::Gossip(_) | Body::Compare(_));
-        if tells && self.deaf == to && !self.healed {
+        let carries_layouts = matches!(body, Message::Gossip(_) | Message::SyncRequest(_));
+        if carries_layouts && self.isolated_from_gossip == to && !self.healed {
             return;
         }
         match body {
-            Body::Gossip(history) => self.learn(to, &history),
-            Body::Store { op, key, copy, known } => self.store((from, to), op, (key, copy), known),
-            Body::Hint { op, key, copy } => {
+            Message::Gossip(history) => self.merge_history(to, &history),
+            Message::Store { op, key, copy, known } => {
+                self.on_store_request((from, to), op, (key, copy), known)
+            }
+            Message::Hint { op, key, copy } => {
                 self.nodes[to].hints[key] |= copy;
-                self.send(to, from, Body::Stored { op, is_stale: false });
+                self.send(to, from, Message::StoreResponse { op, is_stale: false });
             }
-            Body::Stored { op, is_stale } => self.stored(op, from, is_stale),
-            Body::Read { op, key, under } => self.read((from, to), op, key, under),
-            Body::Copy { op, copy } => self.copy_came(op, from, copy),
-            Body::Compare(compare) => self.compare((from, to), compare),
-            Body::Compared { compare, copy } => self.compared(to, from, &compare, copy),
-            Body::Rescue { giving, key, copy } => {
-                self.take_in(to, key, &copy);
-                let copy = self.copy(to, key);
-                self.send(to, from, Body::Rescued { giving, copy });
+            Message::StoreResponse { op, is_stale } => self.on_store_response(op, from, is_stale),
+            Message::Read { op, key, under } => self.on_read_request((from, to), op, key, under),
+            Message::ReadResponse { op, copy } => self.on_read_response(op, from, copy),
+            Message::SyncRequest(compare) => self.on_sync_request((from, to), compare),
+            Message::SyncResponse { compare, copy } => {
+                self.on_sync_response(to, from, &compare, copy)
             }
-            Body::Rescued { giving, copy } => self.rescued(to, from, giving, copy),
-            Body::Drop { giving } => self.drop_copies(to, giving),
-            Body::Ask { op, it } => self.asked(to, op, it),
-            Body::Told { op, is_take, said } => self.told(op, uid(from), is_take, said),
-            Body::Look { op, key, under } => {
-                let copy = self.look((from, to), key, under);
-                self.send(to, from, Body::Looked { op, copy });
+            Message::HandoffRequest { handoff: giving, key, copy } => {
+                self.merge_copy(to, key, &copy);
+                let copy = self.copy_of(to, key);
+                self.send(to, from, Message::HandoffResponse { handoff: giving, copy });
             }
-            Body::Looked { op, copy } => self.looked(op, uid(from), copy),
-            Body::Learn { key, register } => self.learn_register(to, key, &register),
-            Body::Repair { key, register, under } => {
-                self.repair((from, to), key, (&register, under));
+            Message::HandoffResponse { handoff: giving, copy } => {
+                self.on_handoff_response(to, from, giving, copy)
             }
-            Body::Repaired { key, register, under, through } => {
-                self.repaired((from, to), key, (&register, through), under);
+            Message::Drop { handoff: giving } => self.drop_copies(to, giving),
+            Message::PaxosRequest { op, request: it } => self.on_paxos_request(to, op, it),
+            Message::PaxosResponse { op, is_accept: is_take, response: said } => {
+                self.on_paxos_response(op, uid(from), is_take, said)
+            }
+            Message::RegisterRead { op, key, under } => {
+                let copy = self.read_accepted((from, to), key, under);
+                self.send(to, from, Message::RegisterReadResponse { op, copy });
+            }
+            Message::RegisterReadResponse { op, copy } => {
+                self.on_fast_read_response(op, uid(from), copy)
+            }
+            Message::Learn { key, register } => self.learn_register(to, key, &register),
+            Message::Repair { key, register, under } => {
+                self.on_repair_request((from, to), key, (&register, under));
+            }
+            Message::RepairResponse { key, register, under, through } => {
+                self.on_repair_response((from, to), key, (&register, through), under);
             }
         }
     }
 
     fn gossip(&mut self) {
-        let acting = self.acting();
-        let Some(from) = self.rng.pick(&acting) else { return };
+        let active = self.active_nodes();
+        let Some(from) = self.rng.pick(&active) else { return };
         let history = Arc::clone(&self.nodes[from].history);
         let to = self.rng.below(NODES);
         let is_of_it = history.layouts().iter().any(|layout| layout.member(uid(to)).is_some());
         if to != from && is_of_it {
-            self.send(from, to, Body::Gossip(history));
+            self.send(from, to, Message::Gossip(history));
         }
     }
 
     /// Merges another history into a node's durable history.
-    fn learn(&mut self, at: usize, other: &Arc<History>) {
+    fn merge_history(&mut self, at: usize, other: &Arc<History>) {
         let ours = &self.nodes[at].history;
         if Arc::ptr_eq(ours, other) || **ours == **other {
             return;
         }
-        let joined = ours.join(other).unwrap();
-        self.grow(at, joined);
+        let joined = ours.merge(other).unwrap();
+        self.set_history(at, joined);
     }
 
-    fn grow(&mut self, at: usize, next: History) {
+    fn set_history(&mut self, at: usize, next: History) {
         if next == *self.nodes[at].history {
             return;
         }
         self.nodes[at].history = Arc::new(next);
-        self.note(|sim| format!("n{at} knows {}", sim.show(&sim.nodes[at].history)));
+        self.trace_event(|sim| {
+            format!("n{at} knows {}", sim.format_history(&sim.nodes[at].history))
+        });
     }
 
     /// Merges the histories of two nodes in both directions. Returns whether the nodes could
     /// communicate.
-    fn exchange(&mut self, one: usize, other: usize) -> bool {
+    fn exchange_layouts(&mut self, one: usize, other: usize) -> bool {
         if one == other {
             return true;
         }
-        if !self.reaches(one, other) || (!self.healed && self.rng.one_in(8)) {
+        if !self.can_reach(one, other) || (!self.healed && self.rng.one_in(8)) {
             return false;
         }
         let theirs = Arc::clone(&self.nodes[other].history);
-        self.learn(one, &theirs);
+        self.merge_history(one, &theirs);
         let ours = Arc::clone(&self.nodes[one].history);
         let theirs = &self.nodes[other].history;
         if **theirs != *ours {
             self.nodes[other].history = ours;
-            self.note(|sim| format!("n{other} knows {}", sim.show(&sim.nodes[other].history)));
+            self.trace_event(|sim| {
+                format!("n{other} knows {}", sim.format_history(&sim.nodes[other].history))
+            });
         }
         true
     }
 
-    fn cut(&mut self) {
+    fn partition_network(&mut self) {
         // If unreachable nodes are not treated as dead, partitions must heal for transitions to
         // make progress.
-        let heals = !self.takes_for_dead && self.rng.one_in(2);
+        let heals = !self.treats_unreachable_as_dead && self.rng.one_in(2);
         let sides = if heals { 1 } else { 1 + self.rng.below(3) };
         for at in 0..NODES {
             self.group[at] = self.rng.below(sides) as u8;
         }
-        self.note(|sim| format!("links: {:?}", sim.group));
+        self.trace_event(|sim| format!("links: {:?}", sim.group));
     }
 
     fn crash(&mut self) {
         let at = self.rng.below(NODES);
         if self.nodes[at].is_up {
-            self.note(|_| format!("n{at} crashes"));
+            self.trace_event(|_| format!("n{at} crashes"));
             self.nodes[at].is_up = false;
-            self.forget(at);
+            self.clear_volatile_state(at);
         }
     }
 
     /// Discards a node's in-memory state.
-    fn forget(&mut self, at: usize) {
+    fn clear_volatile_state(&mut self, at: usize) {
         self.ops.retain(|_, op| op.at != at);
         self.proposals.retain(|_, it| it.at != at);
-        self.nodes[at].registers.forget();
-        (self.nodes[at].sync, self.nodes[at].giving) = (None, None);
+        self.nodes[at].registers.clear_volatile_state();
+        (self.nodes[at].sync, self.nodes[at].handoff) = (None, None);
     }
 
     fn restart(&mut self) {
         let down: Vec<usize> =
             (0..NODES).filter(|at| !self.nodes[*at].is_up && !self.nodes[*at].is_dead).collect();
         if let Some(at) = self.rng.pick(&down) {
-            self.note(|_| format!("n{at} restarts"));
+            self.trace_event(|_| format!("n{at} restarts"));
             self.nodes[at].is_up = true;
             self.nodes[at].registers.starts[at] += u64::from(self.is_linearizable());
         }
@@ -663,49 +682,49 @@ impl Sim {
     // === Healing ===
 
     fn heal(&mut self) {
-        self.note(|_| "all faults are healed".into());
+        self.trace_event(|_| "all faults are healed".into());
         self.healed = true;
         self.group = vec![0; NODES];
         self.nodes.iter_mut().for_each(|node| node.is_up = !node.is_dead);
         for _ in 0..ROUNDS_MAX {
-            self.round();
-            self.serves();
-            if self.failure.is_some() || self.is_level() {
+            self.run_healing_round();
+            self.check_availability();
+            if self.failure.is_some() || self.has_converged() {
                 break;
             }
         }
         if self.failure.is_some() {
             return;
         }
-        if !self.is_level() {
+        if !self.has_converged() {
             let state: Vec<String> = (0..NODES)
                 .map(|at| {
                     format!(
                         "n{at}: {:?} {}",
                         self.nodes[at].copies,
-                        self.show(&self.nodes[at].history)
+                        self.format_history(&self.nodes[at].history)
                     )
                 })
                 .collect();
-            return self.fails(Failure::Stuck(state.join("\n")));
+            return self.record_failure(Failure::Stuck(state.join("\n")));
         }
         if self.is_linearizable() {
             return self.read_registers();
         }
         self.check_copies();
         for key in 0..KEYS {
-            for at in self.acting() {
+            for at in self.active_nodes() {
                 self.begin_get_at(at, key);
             }
         }
         self.drain();
     }
 
-    fn round(&mut self) {
-        let acting = self.acting();
-        for at in &acting {
-            let other = self.rng.pick(&acting).expect("at least one node should be active");
-            self.exchange(*at, other);
+    fn run_healing_round(&mut self) {
+        let active = self.active_nodes();
+        for at in &active {
+            let other = self.rng.pick(&active).expect("at least one node should be active");
+            self.exchange_layouts(*at, other);
         }
         // A node that is new or has fallen behind receives the layouts from a node that knows it.
         for to in 0..NODES {
@@ -713,14 +732,14 @@ impl Sim {
                 let layouts = self.nodes[*from].history.layouts();
                 layouts.iter().any(|layout| layout.member(uid(to)).is_some())
             };
-            let told_by: Vec<usize> = acting.iter().copied().filter(knows).collect();
-            if let Some(from) = self.rng.pick(&told_by) {
-                self.exchange(from, to);
+            let informants: Vec<usize> = active.iter().copied().filter(knows).collect();
+            if let Some(from) = self.rng.pick(&informants) {
+                self.exchange_layouts(from, to);
             }
         }
-        for at in self.acting() {
-            (self.nodes[at].sync, self.nodes[at].giving) = (None, None);
-            self.work(at);
+        for at in self.active_nodes() {
+            (self.nodes[at].sync, self.nodes[at].handoff) = (None, None);
+            self.run_rebalance_step(at);
         }
         if self.rng.one_in(2) {
             self.begin_get();
@@ -730,40 +749,40 @@ impl Sim {
 
     /// Checks that a put and a get succeed once all active nodes have the same history, even during
     /// a transition.
-    fn serves(&mut self) {
-        let acting = self.acting();
+    fn check_availability(&mut self) {
+        let active = self.active_nodes();
         let known = |at: &usize| &self.nodes[*at].history;
-        let Some(first) = acting.first() else { return };
-        if self.failure.is_some() || acting.iter().any(|at| known(at) != known(first)) {
+        let Some(first) = active.first() else { return };
+        if self.failure.is_some() || active.iter().any(|at| known(at) != known(first)) {
             return;
         }
         // A dead node remains a member if one side changed it after the other removed it. Requests
         // that need that node are expected to fail.
-        let votes = |at: usize| self.nodes[at].registers.has_vote();
-        let acts = |uid: &Uid| acting.contains(&node_of(*uid)) && votes(node_of(*uid));
+        let votes = |at: usize| self.nodes[at].registers.is_eligible();
+        let acts = |uid: &Uid| active.contains(&node_of(*uid)) && votes(node_of(*uid));
         let is_whole = |key: usize| {
-            self.parties(known(first), key, None).is_some_and(|parties| {
-                let written = parties.write.iter().flat_map(|set| &set.members);
-                parties.homes.iter().chain(&parties.read).chain(written).all(acts)
+            self.replica_sets(known(first), key, None).is_some_and(|replica_sets| {
+                let written = replica_sets.write.iter().flat_map(|set| &set.members);
+                replica_sets.primaries.iter().chain(&replica_sets.read).chain(written).all(acts)
             })
         };
         if !(0..KEYS).all(is_whole) {
             return;
         }
         if self.is_linearizable() {
-            return self.serves_registers();
+            return self.check_register_availability();
         }
-        let before = (self.counts.read, self.counts.acked, self.asked.len());
+        let before = (self.stats.read, self.stats.acked, self.requested_w.len());
         self.begin_get();
         self.begin_put();
-        let gets = usize::from(!self.acting().is_empty()) as u64;
-        let puts = (self.asked.len() - before.2) as u64;
+        let gets = usize::from(!self.active_nodes().is_empty()) as u64;
+        let puts = (self.requested_w.len() - before.2) as u64;
         self.drain();
-        let served = (self.counts.read - before.0, self.counts.acked - before.1);
+        let served = (self.stats.read - before.0, self.stats.acked - before.1);
         if self.failure.is_none() && served != (gets, puts) {
-            let at = self.acting()[0];
-            let why = format!("{served:?}: {}", self.show(&self.nodes[at].history));
-            self.fails(Failure::Refused(why));
+            let at = self.active_nodes()[0];
+            let why = format!("{served:?}: {}", self.format_history(&self.nodes[at].history));
+            self.record_failure(Failure::Refused(why));
         }
     }
 
@@ -774,52 +793,52 @@ impl Sim {
             self.deliver(envelope);
         }
         self.ops.clear();
-        self.end_what_waits();
+        self.fail_pending_proposals();
     }
 
     /// Returns whether all members have the same settled history.
-    fn is_level(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let up = self.nodes.iter().filter(|node| node.is_up).map(|node| &node.history);
         // A node that was removed and has left may never learn the final layout.
         let newest = up.max_by_key(|history| (history.is_settled(), history.head().depth()));
         let newest = newest.expect("at least one node should be up");
         // A concurrent change may have reverted the removal of a dead node.
-        let level = |member: &Member| {
+        let is_converged = |member: &Member| {
             let node = &self.nodes[node_of(member.uid)];
-            let votes = node.registers.has_vote();
-            let is_told = node.history.is_settled() && *node.history == **newest;
-            node.is_dead || node.is_up && is_told && votes
+            let votes = node.registers.is_eligible();
+            let is_current = node.history.is_settled() && *node.history == **newest;
+            node.is_dead || node.is_up && is_current && votes
         };
-        newest.head().members().iter().all(level) && newest.is_settled()
+        newest.head().members().iter().all(is_converged) && newest.is_settled()
     }
 
     /// Checks that every read quorum includes every acknowledged write.
     fn check_copies(&mut self) {
-        let Some(at) = self.acting().into_iter().max_by_key(|at| {
+        let Some(at) = self.active_nodes().into_iter().max_by_key(|at| {
             let head = self.nodes[*at].history.head();
             (self.nodes[*at].history.is_settled(), head.depth(), head.member(uid(*at)).is_some())
         }) else {
             return;
         };
         let history = Arc::clone(&self.nodes[at].history);
-        self.counts.layouts +=
+        self.stats.layouts +=
             history.settled().values().map(|it| it.past.len() as u64).sum::<u64>();
         for key in 0..KEYS {
             let config = history.configs(self.keyspace, self.keys[key]).remove(0);
             // Any R replicas must include one that has the write.
-            let acked = self.acked[key] & !self.gone[key];
+            let acked = self.acked[key] & !self.lost_writes[key];
             for write in (0..WRITES_MAX).filter(|write| acked >> write & 1 == 1) {
                 let copy = |uid: &Uid| self.nodes[node_of(*uid)].copies[key];
                 let is_dead = |uid: &Uid| self.nodes[node_of(*uid)].is_dead;
                 let lacks = |uid: &&Uid| !is_dead(uid) && copy(uid) >> write & 1 == 0;
                 let lacking = config.members.iter().filter(lacks).count();
-                let r = match self.asked[write] {
+                let r = match self.requested_w[write] {
                     Some(w) => config.n().saturating_sub(w) + 1,
                     None => config.r,
                 };
                 if lacking >= r.into() {
                     let what = format!("write {write} of k{key}: {lacking} replicas lack it");
-                    self.fails(Failure::Lost(what));
+                    self.record_failure(Failure::Lost(what));
                 }
             }
         }
@@ -827,7 +846,7 @@ impl Sim {
 
     /// Returns whether some config has at least W dead replicas, so that acknowledged writes may be
     /// lost.
-    fn too_many_dead(&self) -> bool {
+    fn has_too_many_dead(&self) -> bool {
         let dead = |uid: &&Uid| self.nodes[node_of(**uid)].is_dead;
         let mut seen: BTreeSet<*const History> = BTreeSet::new();
         self.nodes.iter().any(|node| {
@@ -843,7 +862,7 @@ impl Sim {
 
     // === Formatting ===
 
-    fn show(&self, history: &History) -> String {
+    fn format_history(&self, history: &History) -> String {
         let name = |id: LayoutId| format!("{id}")[..4].to_string();
         let nodes =
             |all: &[Uid]| all.iter().map(|uid| node_of(*uid).to_string()).collect::<String>();
@@ -860,8 +879,8 @@ impl Sim {
                     nodes(&config.members),
                     config.w,
                     config.r,
-                    if config.flipped { " readable" } else { "" },
-                    if config.certified { " retired" } else { "" },
+                    if config.is_readable { " readable" } else { "" },
+                    if config.is_retired { " retired" } else { "" },
                     nodes(&config.synced),
                     nodes(&config.closed),
                     if config.lost.is_empty() {

@@ -6,18 +6,18 @@ mod proposals;
 
 pub(super) use proposals::Proposal;
 
-use super::moves::{Compare, Stage};
-use super::one_order::{Found, State, Step, one_order};
+use super::linearizability::{Observation, State, Step, check_linearizable};
+use super::moves::{SyncMessage, SyncStage};
 use super::*;
 use kvd_core::id::RequestId;
 use kvd_core::membership::read_eligibility;
-use kvd_core::paxos::change::{Attempt, Change, Condition, Done, What};
-use kvd_core::paxos::{Ask, Ballot, Refused, Register};
+use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Outcome};
+use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::Coverage;
 use kvd_core::value::Value;
 use kvd_core::version::object::Record;
 use kvd_core::version::vector::Clock;
-use proposals::{Last, Task};
+use proposals::{LastDecision, ProposalPurpose};
 
 /// The maximum number of client requests in a run. It is below the 64 clients whose last request a
 /// register records.
@@ -33,51 +33,51 @@ pub(super) struct Registers {
     /// The node promises no ballot at or before this time.
     floor: u64,
     /// An upper bound on the time of every ballot that the node has promised.
-    through: u64,
+    promised_through: u64,
     /// The start count of each node, as far as this node knows.
     pub(super) starts: [u64; NODES],
     /// Set after the node lost its data: for each peer, the layout under which it has synchronized
     /// and a bit set of the keys.
     lost: Option<BTreeMap<Uid, (LayoutId, u32)>>,
     /// The last decision for each key, which is kept only in memory.
-    last: Vec<Option<Last>>,
+    last: Vec<Option<LastDecision>>,
 }
 
 /// A client request and its result.
-pub(super) struct Request {
+pub(super) struct ClientRequest {
     key: usize,
     change: Change,
     step: Step,
     /// Whether the client was told that the request was not applied.
-    is_void: bool,
+    is_not_applied: bool,
 }
 
 /// A Paxos request to an acceptor.
 #[derive(Clone)]
-pub(super) struct Question {
-    asker: usize,
+pub(super) struct AcceptorMessage {
+    proposer: usize,
     key: usize,
-    ask: Ask,
-    known: Known,
+    request: AcceptorRequest,
+    known: KnownLayouts,
     promises: Promises,
     /// Whether the acceptor has validated the request and is about to store it.
-    is_checked: bool,
+    is_validated: bool,
 }
 
 /// An acceptor's response.
 #[derive(Clone, Debug)]
-pub(super) enum Said {
+pub(super) enum AcceptorResponse {
     /// The request succeeded. Contains the previously accepted state and the acceptor's start
     /// count.
     Done(Register, u64),
-    Refused(Refused),
+    Refused(BallotRejected),
     /// The acceptor cannot serve the request.
     Failed,
     /// The proposer does not know all replica sets.
     Stale,
 }
 
-fn state(register: &Register) -> State {
+fn register_state(register: &Register) -> State {
     let value = register.value().and_then(|record| record.value.as_ref());
     value.map(|value| u64::from_be_bytes(value.stored()[..].try_into().unwrap()))
 }
@@ -88,22 +88,22 @@ impl Registers {
         Self { keys: vec![Register::default(); KEYS], last, ..Self::default() }
     }
 
-    pub(super) fn has_vote(&self) -> bool {
+    pub(super) fn is_eligible(&self) -> bool {
         self.lost.is_none()
     }
 
-    pub(super) fn through(&self) -> u64 {
-        self.through
+    pub(super) fn promised_through(&self) -> u64 {
+        self.promised_through
     }
 
     /// Discards the state that is kept only in memory.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_volatile_state(&mut self) {
         self.last.fill_with(|| None);
     }
 
-    pub(super) fn give_up(&mut self, key: usize) {
+    pub(super) fn drop_copy(&mut self, key: usize) {
         let copy = std::mem::take(&mut self.keys[key]);
-        self.floor = self.floor.max(copy.taken().max(copy.promised()).time);
+        self.floor = self.floor.max(copy.accepted_ballot().max(copy.promised_ballot()).time);
     }
 }
 
@@ -113,7 +113,7 @@ impl Sim {
     }
 
     /// Returns whether a message is from the latest start of its sender that the receiver knows.
-    pub(super) fn is_of_this_life(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
+    pub(super) fn is_from_latest_start(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
         let known = &mut self.nodes[to].registers.starts[from];
         *known = starts.max(*known);
         *known == starts
@@ -133,148 +133,167 @@ impl Sim {
     // === Clients ===
 
     pub(super) fn read_register(&mut self, at: usize, key: usize) {
-        self.ask_for(at, key, Change::read(), (Found::Whatever, None));
+        self.submit_request(at, key, Change::read(), (Observation::Any, None));
     }
 
     /// Checks that a read and a write succeed when they run one at a time without contention.
-    pub(super) fn serves_registers(&mut self) {
-        let acting = self.acting();
+    pub(super) fn check_register_availability(&mut self) {
+        let active = self.active_nodes();
         for reads in [true, false] {
-            let (Some(at), key) = (self.rng.pick(&acting), self.rng.below(KEYS)) else { return };
+            let (Some(at), key) = (self.rng.pick(&active), self.rng.below(KEYS)) else { return };
             match reads {
                 true => self.read_register(at, key),
                 false => self.write_register(at, key),
             }
-            self.is_answered();
+            self.assert_last_request_succeeds();
         }
     }
 
-    fn is_answered(&mut self) {
+    fn assert_last_request_succeeds(&mut self) {
         self.drain();
-        let is_answered = self.requests.last().is_none_or(|it| it.step.answered.is_some());
+        let is_answered = self.requests.last().is_none_or(|it| it.step.completed_at.is_some());
         if self.failure.is_none() && !is_answered {
             let number = self.requests.len() - 1;
-            self.fails(Failure::Refused(format!("request {number} received no response")));
+            self.record_failure(Failure::Refused(format!("request {number} received no response")));
         }
     }
 
     /// Reads every key on every node after healing, and checks that the results are linearizable.
     pub(super) fn read_registers(&mut self) {
         for key in 0..KEYS {
-            for at in self.acting() {
+            for at in self.active_nodes() {
                 self.read_register(at, key);
-                self.is_answered();
+                self.assert_last_request_succeeds();
             }
         }
         if self.failure.is_none() {
-            self.check_order();
+            self.check_linearizability();
         }
     }
 
     /// Starts a random write, or retries one that received no response.
     pub(super) fn write_register(&mut self, at: usize, key: usize) {
-        if self.rng.one_in(3) && self.try_again(at) {
+        if self.rng.one_in(3) && self.retry_request(at) {
             return;
         }
         let number = self.requests.len() as u64;
         let is_put = !self.rng.one_in(4);
         let value = is_put.then(|| Value::Plain(number.to_be_bytes().to_vec().into()));
         let seen = self.rng.pick(&self.contexts[key]);
-        let (condition, found) = match (self.rng.below(3), seen) {
-            (0, _) => (Condition::Absent, Found::This(None)),
+        let (condition, observed) = match (self.rng.below(3), seen) {
+            (0, _) => (Condition::Absent, Observation::Exactly(None)),
             (1, Some((name, state))) => {
-                (Condition::Unchanged(Clock::of_dots([name])), Found::This(state))
+                (Condition::Unchanged(Clock::from_dots([name])), Observation::Exactly(state))
             }
-            _ => (Condition::None, Found::Whatever),
+            _ => (Condition::None, Observation::Any),
         };
         let request = RequestId(u128::from(number + 1) << 64 | 1);
-        let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
-        let change =
-            Change { request, attempt: Attempt::First, condition, what: What::This(record) };
-        self.ask_for(at, key, change, (found, Some(is_put.then_some(number))));
+        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        let change = Change {
+            request,
+            attempt: Attempt::First,
+            condition,
+            operation: Operation::Write(record),
+        };
+        self.submit_request(at, key, change, (observed, Some(is_put.then_some(number))));
     }
 
-    fn ask_for(
+    fn submit_request(
         &mut self,
         at: usize,
         key: usize,
         change: Change,
-        (found, left): (Found, Option<State>),
+        (observed, written): (Observation, Option<State>),
     ) {
         if self.requests.len() >= REQUESTS_MAX && !self.healed {
             return;
         }
         let number = self.requests.len();
-        let step = Step { asked: self.now(), answered: None, found, left };
-        self.note(|_| format!("n{at} receives request {number}: k{key} {step:?}"));
-        self.requests.push(Request { key, change: change.clone(), step, is_void: false });
-        self.set_out((at, key), change, Task::Request(number));
+        let step = Step { invoked_at: self.now(), completed_at: None, observed, written };
+        self.trace_event(|_| format!("n{at} receives request {number}: k{key} {step:?}"));
+        self.requests.push(ClientRequest {
+            key,
+            change: change.clone(),
+            step,
+            is_not_applied: false,
+        });
+        self.start_proposal((at, key), change, ProposalPurpose::Request(number));
     }
 
-    fn try_again(&mut self, at: usize) -> bool {
+    fn retry_request(&mut self, at: usize) -> bool {
         let is_open = |number: &usize| {
             let it = &self.requests[*number];
-            let is_it = |one: &Proposal| matches!(one.task, Task::Request(of) if of == *number);
-            let is_over = it.step.answered.is_some() || it.is_void || it.change.is_read();
+            let is_it =
+                |one: &Proposal| matches!(one.task, ProposalPurpose::Request(of) if of == *number);
+            let is_over =
+                it.step.completed_at.is_some() || it.is_not_applied || it.change.is_read();
             !is_over && !self.proposals.values().any(is_it)
         };
         let open: Vec<usize> = (0..self.requests.len()).filter(is_open).collect();
         let Some(number) = self.rng.pick(&open) else { return false };
-        self.note(|_| format!("n{at} receives a retry of request {number}"));
+        self.trace_event(|_| format!("n{at} receives a retry of request {number}"));
         let request = &mut self.requests[number];
         request.change.attempt = Attempt::Retry;
         let (key, change) = (request.key, request.change.clone());
-        self.set_out((at, key), change, Task::Request(number));
+        self.start_proposal((at, key), change, ProposalPurpose::Request(number));
         true
     }
 
-    fn answer(&mut self, number: usize, register: &Register, done: &Done) {
-        let (now, there) = (self.now(), state(register));
+    fn record_result(&mut self, number: usize, register: &Register, outcome: &Outcome) {
+        let (now, current) = (self.now(), register_state(register));
         let request = &mut self.requests[number];
         let (key, step) = (request.key, &mut request.step);
-        step.answered = Some(now);
-        let seen = match done {
-            Done::Written(name) => Some((*name, step.left.unwrap_or(there))),
-            Done::Read if request.change.is_read() => {
-                step.found = Found::This(there);
-                register.name().map(|name| (name, there))
+        step.completed_at = Some(now);
+        let seen = match outcome {
+            Outcome::Written(name) => Some((*name, step.written.unwrap_or(current))),
+            Outcome::Read if request.change.is_read() => {
+                step.observed = Observation::Exactly(current);
+                register.version().map(|name| (name, current))
             }
-            Done::Read => register.name().map(|name| (name, None)), // there was nothing to delete
-            Done::Otherwise => {
+            Outcome::Read => register.version().map(|name| (name, None)), // there was nothing to delete
+            Outcome::ConditionFailed => {
                 // A retry repeats a recorded rejection, which need not match the current value.
-                step.found = match (step.found, &request.change.condition) {
-                    (Found::This(None), Condition::Unchanged(_)) => Found::This(there),
-                    (Found::This(expected), _) if expected == there => Found::Not(expected),
-                    _ => Found::This(there),
+                step.observed = match (step.observed, &request.change.condition) {
+                    (Observation::Exactly(None), Condition::Unchanged(_)) => {
+                        Observation::Exactly(current)
+                    }
+                    (Observation::Exactly(expected), _) if expected == current => {
+                        Observation::Not(expected)
+                    }
+                    _ => Observation::Exactly(current),
                 };
-                step.left = None;
+                step.written = None;
                 None
             }
-            Done::Added(..) | Done::NoNumber => unreachable!("the simulation sends no increments"),
-            Done::Forgotten | Done::Fenced => {
-                step.answered = None;
+            Outcome::Added(..) | Outcome::NotANumber => {
+                unreachable!("the simulation sends no increments")
+            }
+            Outcome::Evicted | Outcome::Fenced => {
+                step.completed_at = None;
                 return;
             }
         };
         match request.change.is_read() {
-            true => self.counts.read += 1,
-            false => self.counts.acked += 1,
+            true => self.stats.read += 1,
+            false => self.stats.acked += 1,
         }
         self.contexts[key].extend(seen);
-        self.note(|_| format!("request {number}: {done:?}, {there:?}"));
+        self.trace_event(|_| format!("request {number}: {outcome:?}, {current:?}"));
     }
 
     /// Checks that the client history of every key is linearizable.
-    pub(super) fn check_order(&mut self) {
+    pub(super) fn check_linearizability(&mut self) {
         for key in 0..KEYS {
-            let counts = |it: &&Request| {
-                let is_seen = it.step.answered.is_some() || !it.change.is_read();
-                it.key == key && !it.is_void && is_seen
+            let counts = |it: &&ClientRequest| {
+                let is_seen = it.step.completed_at.is_some() || !it.change.is_read();
+                it.key == key && !it.is_not_applied && is_seen
             };
             let steps: Vec<Step> =
                 self.requests.iter().filter(counts).map(|it| it.step.clone()).collect();
-            if let Err(stuck) = one_order(&steps) {
-                return self.fails(Failure::Stale(format!("k{key} is not linearizable: none of {stuck:?} can be ordered next")));
+            if let Err(stuck) = check_linearizable(&steps) {
+                return self.record_failure(Failure::Stale(format!(
+                    "k{key} is not linearizable: none of {stuck:?} can be ordered next"
+                )));
             }
         }
     }
@@ -283,59 +302,65 @@ impl Sim {
 
     /// Handles a Paxos request. Like `kvd/crates/cluster/src/replica/acceptor.rs`, it validates the
     /// request both before and after storing it.
-    pub(super) fn asked(&mut self, to: usize, op: u64, mut it: Question) {
-        let asker = it.asker;
-        let mut covers = self.covers(to, it.key, &it.known);
-        if covers == Coverage::Ahead && to != asker && self.exchange(to, asker) {
-            covers = self.covers(to, it.key, &it.known);
+    pub(super) fn on_paxos_request(&mut self, to: usize, op: u64, mut it: AcceptorMessage) {
+        let proposer = it.proposer;
+        let mut covers = self.check_write(to, it.key, &it.known);
+        if covers == Coverage::Ahead && to != proposer && self.exchange_layouts(to, proposer) {
+            covers = self.check_write(to, it.key, &it.known);
         }
         let (keyspace, token) = (self.keyspace, self.keys[it.key]);
         let is_foreign = self.nodes[to].history.is_foreign(uid(to), keyspace, token);
         let is_stale = covers != Coverage::Known || is_foreign;
         let ours = &self.nodes[to].registers;
-        let is_of_another_life =
+        let is_from_old_start =
             it.promises.iter().any(|(uid, then)| ours.starts[node_of(*uid)] > *then);
-        let is_take = matches!(it.ask, Ask::Take { .. });
-        let no = match () {
-            () if it.is_checked => None,
-            () if is_stale => Some(Said::Stale),
-            () if !ours.has_vote() && self.bug != Some(Bug::ForgetfulVote) => Some(Said::Failed),
-            () if is_of_another_life => Some(Said::Refused(Refused(Ballot::default()))),
+        let is_accept = matches!(it.request, AcceptorRequest::Accept { .. });
+        let rejection = match () {
+            () if it.is_validated => None,
+            () if is_stale => Some(AcceptorResponse::Stale),
+            () if !ours.is_eligible() && self.bug != Some(Bug::VotesAfterDataLoss) => {
+                Some(AcceptorResponse::Failed)
+            }
+            () if is_from_old_start => {
+                Some(AcceptorResponse::Refused(BallotRejected(Ballot::default())))
+            }
             () => None,
         };
-        if let Some(said) = no {
-            self.note(|_| format!("n{to} rejects op {op}: {said:?}"));
-            return self.send(to, asker, Body::Told { op, is_take, said });
+        if let Some(response) = rejection {
+            self.trace_event(|_| format!("n{to} rejects op {op}: {response:?}"));
+            return self.send(to, proposer, Message::PaxosResponse { op, is_accept, response });
         }
-        if !it.is_checked && self.rng.one_in(4) {
-            it.is_checked = true;
-            return self.send(to, to, Body::Ask { op, it });
+        if !it.is_validated && self.rng.one_in(4) {
+            it.is_validated = true;
+            return self.send(to, to, Message::PaxosRequest { op, request: it });
         }
         let ours = &mut self.nodes[to].registers;
         let (before, starts) = (ours.keys[it.key].clone(), ours.starts[to]);
-        let said = match before.clone().answer(it.ask, ours.floor) {
+        let response = match before.clone().handle_request(it.request, ours.floor) {
             Ok(next) => {
-                ours.through = ours.through.max(next.promised().time);
+                ours.promised_through = ours.promised_through.max(next.promised_ballot().time);
                 ours.keys[it.key] = next;
-                Said::Done(before, starts)
+                AcceptorResponse::Done(before, starts)
             }
-            Err(refused) => Said::Refused(refused),
+            Err(refused) => AcceptorResponse::Refused(refused),
         };
-        let said = if is_stale { Said::Stale } else { said };
-        self.note(|_| format!("n{to} responds to op {op}, accept={is_take}: {said:?}"));
-        self.send(to, asker, Body::Told { op, is_take, said });
+        let response = if is_stale { AcceptorResponse::Stale } else { response };
+        self.trace_event(|_| {
+            format!("n{to} responds to op {op}, accept={is_accept}: {response:?}")
+        });
+        self.send(to, proposer, Message::PaxosResponse { op, is_accept, response });
     }
 
     /// Returns a replica's accepted state, if it may serve reads under that layout.
-    pub(super) fn look(
+    pub(super) fn read_accepted(
         &mut self,
         (from, to): (usize, usize),
         key: usize,
         under: LayoutId,
     ) -> Option<Register> {
-        let may = self.copy_under((from, to), key, under).is_some();
+        let may = self.readable_copy((from, to), key, under).is_some();
         let ours = &self.nodes[to].registers;
-        let votes = ours.has_vote() || self.bug == Some(Bug::ForgetfulVote);
+        let votes = ours.is_eligible() || self.bug == Some(Bug::VotesAfterDataLoss);
         (may && votes).then(|| ours.keys[key].clone())
     }
 
@@ -351,36 +376,36 @@ impl Sim {
 
     /// Handles a synchronization response for a register. Continues to the next stage once the
     /// local copy is up to date, running a Paxos round first if necessary.
-    pub(super) fn registers_compared(
+    pub(super) fn on_register_sync_response(
         &mut self,
         at: usize,
         from: usize,
-        compare: &Compare,
+        compare: &SyncMessage,
         (theirs, through): (&Register, u64),
     ) {
         let ours = &mut self.nodes[at].registers;
         match compare.stage {
-            Stage::Copies => {
+            SyncStage::Copies => {
                 ours.keys[compare.key].learn(theirs);
-                match ours.keys[compare.key].has_all_of(theirs) {
-                    true => self.compare_next(at, from, compare),
-                    false => self.level(at, compare.key, Some((from, compare.clone()))),
+                match ours.keys[compare.key].is_up_to_date_with(theirs) {
+                    true => self.advance_sync(at, from, compare),
+                    false => self.sync_register(at, compare.key, Some((from, compare.clone()))),
                 }
             }
-            Stage::Promises => {
+            SyncStage::Promises => {
                 ours.floor = ours.floor.max(through);
-                self.compare_next(at, from, compare);
+                self.advance_sync(at, from, compare);
             }
-            Stage::Still => self.is_level_with(at, from, compare),
+            SyncStage::Confirm => self.finish_sync_with(at, from, compare),
         }
     }
 
-    fn compare_next(&mut self, at: usize, with: usize, compare: &Compare) {
+    fn advance_sync(&mut self, at: usize, with: usize, compare: &SyncMessage) {
         let stage = match compare.stage {
-            Stage::Copies => Stage::Promises,
-            Stage::Promises | Stage::Still => Stage::Still,
+            SyncStage::Copies => SyncStage::Promises,
+            SyncStage::Promises | SyncStage::Confirm => SyncStage::Confirm,
         };
-        self.send(at, with, Body::Compare(Compare { stage, ..compare.clone() }));
+        self.send(at, with, Message::SyncRequest(SyncMessage { stage, ..compare.clone() }));
     }
 
     // === Data loss ===
@@ -388,63 +413,63 @@ impl Sim {
     /// Wipes a node and gives it another node's layouts. Only one node is wiped at a time, because
     /// wiping more could lose data permanently.
     pub(super) fn lose_data(&mut self) {
-        let is_whole = |node: &Node| !node.is_dead && node.registers.has_vote();
-        let acting = self.acting();
-        let (Some(at), Some(from)) = (self.rng.pick(&acting), self.rng.pick(&acting)) else {
+        let is_whole = |node: &Node| !node.is_dead && node.registers.is_eligible();
+        let active = self.active_nodes();
+        let (Some(at), Some(from)) = (self.rng.pick(&active), self.rng.pick(&active)) else {
             return;
         };
         let history = Arc::clone(&self.nodes[from].history);
-        let is_told =
-            at != from && self.reaches(from, at) && history.head().member(uid(at)).is_some();
-        if !is_told || !self.nodes.iter().all(is_whole) {
+        let can_inform =
+            at != from && self.can_reach(from, at) && history.head().member(uid(at)).is_some();
+        if !can_inform || !self.nodes.iter().all(is_whole) {
             return;
         }
-        self.forget(at);
+        self.clear_volatile_state(at);
         let node = &mut self.nodes[at];
         let mut registers = Registers { lost: Some(BTreeMap::new()), ..Registers::new() };
         registers.starts[at] = node.registers.starts[at] + 1;
         (node.registers, node.history) = (registers, history);
-        self.note(|_| format!("n{at} loses its data and receives the layouts from n{from}"));
+        self.trace_event(|_| format!("n{at} loses its data and receives the layouts from n{from}"));
     }
 
     /// Synchronizes a wiped node with all other nodes, so that it can take part in quorums again.
-    pub(super) fn regain_vote(&mut self, at: usize) {
+    pub(super) fn recover_from_data_loss(&mut self, at: usize) {
         let history = Arc::clone(&self.nodes[at].history);
         let Some(compared) = &self.nodes[at].registers.lost else { return };
         let (all, under) = ((1 << KEYS) - 1, history.head().id());
-        let is_level = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
-        let matched = compared.iter().filter(is_level).map(|(uid, _)| *uid).collect();
-        if read_eligibility::is_level(&history, uid(at), &matched) {
-            self.note(|_| format!("n{at} counts toward quorums again"));
+        let is_in_sync = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
+        let matched = compared.iter().filter(is_in_sync).map(|(uid, _)| *uid).collect();
+        if read_eligibility::is_caught_up(&history, uid(at), &matched) {
+            self.trace_event(|_| format!("n{at} counts toward quorums again"));
             self.nodes[at].registers.lost = None;
             return;
         }
         for other in history.members().into_iter().map(|it| it.uid).filter(|it| *it != uid(at)) {
             for key in 0..KEYS {
                 let register = self.nodes[at].registers.keys[key].clone();
-                self.send(at, node_of(other), Body::Repair { key, register, under });
+                self.send(at, node_of(other), Message::Repair { key, register, under });
             }
         }
     }
 
     /// Handles an anti-entropy request from a node that lost its data.
-    pub(super) fn repair(
+    pub(super) fn on_repair_request(
         &mut self,
         (from, to): (usize, usize),
         key: usize,
         (register, under): (&Register, LayoutId),
     ) {
         // The nodes reconnect and exchange layouts.
-        if !self.exchange(to, from) {
+        if !self.exchange_layouts(to, from) {
             return;
         }
         let ours = &mut self.nodes[to].registers;
         ours.keys[key].learn(register);
-        let (register, through) = (ours.keys[key].clone(), ours.through);
-        self.send(to, from, Body::Repaired { key, register, under, through });
+        let (register, through) = (ours.keys[key].clone(), ours.promised_through);
+        self.send(to, from, Message::RepairResponse { key, register, under, through });
     }
 
-    pub(super) fn repaired(
+    pub(super) fn on_repair_response(
         &mut self,
         (from, to): (usize, usize),
         key: usize,
@@ -454,8 +479,8 @@ impl Sim {
         let ours = &mut self.nodes[to].registers;
         let Some(compared) = &mut ours.lost else { return };
         ours.keys[key].learn(theirs);
-        if !ours.keys[key].has_all_of(theirs) {
-            return self.level(to, key, None);
+        if !ours.keys[key].is_up_to_date_with(theirs) {
+            return self.sync_register(to, key, None);
         }
         ours.floor = ours.floor.max(through);
         let compared = compared.entry(uid(from)).or_insert((under, 0));

@@ -2,11 +2,11 @@
 
 use super::*;
 use kvd_core::id::RequestId;
-use kvd_core::placement::history::{Config, Coverage};
+use kvd_core::placement::history::{Coverage, ReplicaConfig};
 use kvd_core::placement::preference::WriteSet;
-use kvd_core::placement::preference::{self, Parties};
+use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::quorum::read::{Read, ReadStep};
-use kvd_core::quorum::route::{self, Coordinator, Rank, Writer};
+use kvd_core::quorum::route::{self, Coordinator, NodeRank, WriteRouting};
 use kvd_core::quorum::write::{Write, WriteSpec, WriteStep};
 use kvd_core::small_map::SmallSet;
 use kvd_core::version::hlc::Counter;
@@ -20,77 +20,85 @@ const TRIES_MAX: u8 = 6;
 pub(super) struct Op {
     pub(super) at: usize,
     key: usize,
-    tries: u8,
+    attempts: u8,
     /// The coordinator's layout history when the attempt started.
     known: Arc<History>,
     /// The origin layouts of the replica sets that the request uses.
     sets: Arc<[LayoutId]>,
-    work: Work,
+    work: OpState,
 }
 
-enum Work {
-    Put { copy: Held, w: Option<u8>, write: Write },
-    Get { must: Held, r: Option<u8>, under: LayoutId, is_kept: bool, read: Box<Read> },
+enum OpState {
+    Put { copy: WriteMask, w: Option<u8>, write: Write },
+    Get { required: WriteMask, r: Option<u8>, under: LayoutId, is_monotonic: bool, read: Box<Read> },
 }
 
 /// The next action for a put or get after its state machine has processed an event.
-enum Next {
-    Waits,
-    Answers,
-    Fails,
+enum NextAction {
+    Wait,
+    Respond,
+    Fail,
     /// Restarts the request, after exchanging layouts with the given node, if any.
-    Anew(Option<usize>),
+    Restart(Option<usize>),
 }
 
 impl Sim {
     /// Returns the replica sets for a get, or for a put with write quorum `w`, with any injected
     /// bug applied.
-    pub(super) fn parties(&self, history: &History, key: usize, w: Option<u8>) -> Option<Parties> {
+    pub(super) fn replica_sets(
+        &self,
+        history: &History,
+        key: usize,
+        w: Option<u8>,
+    ) -> Option<ReplicaSets> {
         let token = self.keys[key];
-        let mut parties = preference::parties(history, self.keyspace, token, w)?;
+        let mut replica_sets = preference::replica_sets(history, self.keyspace, token, w)?;
         let configs = history.configs(self.keyspace, token);
         match self.bug {
             Some(Bug::ReadBeforeSync) => {
                 let newest = configs.last().expect("the keyspace should have a config");
-                parties.under = newest.origin;
-                parties.read = newest.readable().collect();
-                parties.lacking.clear();
-                parties.r = newest.r;
+                replica_sets.read_layout = newest.origin;
+                replica_sets.read = newest.readable_members().collect();
+                replica_sets.unsynced.clear();
+                replica_sets.r = newest.r;
             }
             Some(Bug::WriteOnlyNew) => {
                 let newest = configs.last().expect("the keyspace should have a config");
-                parties.write.sort_by_key(|set| set.members != newest.members);
-                parties.write.truncate(1);
+                replica_sets.write.sort_by_key(|set| set.members != newest.members);
+                replica_sets.write.truncate(1);
             }
             Some(Bug::NoClose) => {
-                let flipped = |config: &Config| {
-                    configs.iter().any(|it| it.flipped && config.is_below(it, &configs))
+                let flipped = |config: &ReplicaConfig| {
+                    configs.iter().any(|it| it.is_readable && config.precedes(it, &configs))
                 };
                 let of_old = |set: &WriteSet| {
                     configs.iter().any(|it| it.members == set.members && flipped(it))
                 };
-                let read = parties.write[0].clone();
-                parties.write.retain(|set| *set == read || !of_old(set));
+                let read = replica_sets.write[0].clone();
+                replica_sets.write.retain(|set| *set == read || !of_old(set));
             }
             _ => {}
         }
-        Some(parties)
+        Some(replica_sets)
     }
 
     /// Returns a random per-request R or W, or `None` to use the keyspace's default.
-    fn some_quorum(&mut self, known: &History) -> Option<u8> {
-        let keyspace = known.head().keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
+    fn random_quorum(&mut self, known: &History) -> Option<u8> {
+        let keyspace = known
+            .head()
+            .keyspace_by_id(self.keyspace)
+            .expect("the keyspace should never be dropped");
         let own = 1 + self.rng.below(keyspace.n.into()) as u8;
         // Override the quorum less often in runs where such writes may be missed.
-        let one_in = if self.takes_for_dead { 8 } else { 2 };
+        let one_in = if self.treats_unreachable_as_dead { 8 } else { 2 };
         self.rng.one_in(one_in).then_some(own)
     }
 
     /// Returns whether a get with read quorum `r` on this config is guaranteed to see a write,
     /// which requires R + W > N for the W that acknowledged it.
-    fn is_promised(&self, write: usize, r: Option<u8>, config: &Config) -> bool {
-        let asked = self.asked[write];
-        if asked.is_some() && self.has_missed {
+    fn is_guaranteed_visible(&self, write: usize, r: Option<u8>, config: &ReplicaConfig) -> bool {
+        let asked = self.requested_w[write];
+        if asked.is_some() && self.has_skipped_live_node {
             return false;
         }
         // A write with a reduced W may have been lost together with a replica.
@@ -101,65 +109,74 @@ impl Sim {
     // === Puts ===
 
     pub(super) fn begin_put(&mut self) {
-        let (acting, key) = (self.acting(), self.rng.below(KEYS));
+        let (active, key) = (self.active_nodes(), self.rng.below(KEYS));
         if self.is_linearizable() {
-            let at = self.rng.pick(&acting);
+            let at = self.rng.pick(&active);
             return at.into_iter().for_each(|at| self.write_register(at, key));
         }
-        if self.asked.len() == WRITES_MAX {
+        if self.requested_w.len() == WRITES_MAX {
             return;
         }
-        let Some(at) = self.rng.pick(&acting).and_then(|at| self.coordinator(at, key)) else {
+        let Some(at) = self.rng.pick(&active).and_then(|at| self.coordinator(at, key)) else {
             return;
         };
         let known = Arc::clone(&self.nodes[at].history);
-        let w = self.some_quorum(&known);
-        let Some(parties) = self.parties(&known, key, w).filter(|it| it.homes.contains(&uid(at)))
+        let w = self.random_quorum(&known);
+        let Some(replica_sets) =
+            self.replica_sets(&known, key, w).filter(|it| it.primaries.contains(&uid(at)))
         else {
             return;
         };
-        let copy = 1 << self.asked.len();
-        let spec = self.write_spec(at, key, &known, &parties);
+        let copy = 1 << self.requested_w.len();
+        let spec = self.write_spec(at, key, &known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
-        self.asked.push(w);
-        let id = self.id();
-        self.note(|_| {
-            format!("n{at} puts k{key} {copy:b} with {w:?}, op {id}: {:?}", parties.write)
+        self.requested_w.push(w);
+        let id = self.allocate_id();
+        self.trace_event(|_| {
+            format!("n{at} puts k{key} {copy:b} with {w:?}, op {id}: {:?}", replica_sets.write)
         });
         self.nodes[at].copies[key] |= copy;
-        let (tries, sets, work) = (1, parties.sets.into(), Work::Put { copy, w, write });
-        self.ops.insert(id, Op { at, key, tries, known, sets, work });
-        self.send(at, at, Body::Stored { op: id, is_stale: false });
-        self.take_write(id, steps);
+        let (tries, sets, work) = (1, replica_sets.origins.into(), OpState::Put { copy, w, write });
+        self.ops.insert(id, Op { at, key, attempts: tries, known, sets, work });
+        self.send(at, at, Message::StoreResponse { op: id, is_stale: false });
+        self.apply_write_steps(id, steps);
     }
 
     /// Returns the coordinator of a put that `at` receives: either `at` itself or the replica that
     /// it forwards to.
     fn coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
-        let ranks = self.ranks();
-        let coordinates = |at: usize, parties: &Parties, is_forwarded| {
+        let ranks = self.random_ranks();
+        let coordinates = |at: usize, replica_sets: &ReplicaSets, is_forwarded| {
             let (me, mode, has_vote) = (uid(at), Mode::Strict, true);
             let (is_blind, is_leaving) = (false, false);
-            let writer = Writer { me, parties, mode, is_blind, is_forwarded, has_vote, is_leaving };
-            let order = writer.order(|uid| ranks[node_of(uid)]);
-            (writer.coordinator(|uid| self.reaches(at, node_of(uid))), order)
+            let writer = WriteRouting {
+                me,
+                replica_sets,
+                mode,
+                is_blind,
+                is_forwarded,
+                is_read_eligible: has_vote,
+                is_leaving,
+            };
+            let order = writer.forward_order(|uid| ranks[node_of(uid)]);
+            (writer.coordinator(|uid| self.can_reach(at, node_of(uid))), order)
         };
-        let parties = |at: usize| self.parties(&self.nodes[at].history, key, None);
-        match coordinates(at, &parties(at)?, false) {
-            (Coordinator::Here, _) => Some(at),
-            (Coordinator::Elsewhere, _) => None,
+        let replica_sets = |at: usize| self.replica_sets(&self.nodes[at].history, key, None);
+        match coordinates(at, &replica_sets(at)?, false) {
+            (Coordinator::Local, _) => Some(at),
+            (Coordinator::Reject, _) => None,
             // The target of the forwarded put decides based on its own layout history.
             (Coordinator::Replica, order) => order.into_iter().map(node_of).find(|to| {
-                let theirs = parties(*to);
-                self.reaches(at, *to)
-                    && theirs.is_some_and(|it| coordinates(*to, &it, true).0 == Coordinator::Here)
+                let theirs = replica_sets(*to);
+                self.can_reach(at, *to)
+                    && theirs.is_some_and(|it| coordinates(*to, &it, true).0 == Coordinator::Local)
             }),
         }
     }
 
     /// Returns a random latency rank for each node.
-    fn ranks(&mut self) -> Vec<Rank> {
-        (0..NODES).map(|_| Rank::up(1000 << self.rng.below(16))).collect()
+    fn random_ranks(&mut self) -> Vec<NodeRank> {
+        (0..NODES).map(|_| NodeRank::up(1000 << self.rng.below(16))).collect()
     }
 
     fn write_spec(
@@ -167,23 +184,23 @@ impl Sim {
         at: usize,
         key: usize,
         known: &History,
-        parties: &Parties,
+        replica_sets: &ReplicaSets,
     ) -> WriteSpec {
         let is_sloppy = self.bug == Some(Bug::SloppyCounted);
         // The coordinator usually knows which nodes are unreachable.
-        let believes = is_sloppy || !self.rng.one_in(4);
-        let takes = |uid: Uid| !believes || self.reaches(at, node_of(uid));
+        let knows_reachability = is_sloppy || !self.rng.one_in(4);
+        let accepts = |uid: Uid| !knows_reachability || self.can_reach(at, node_of(uid));
         let mode = if is_sloppy { Mode::Sloppy } else { Mode::Strict };
         let place = (&**known.head(), self.keyspace, self.keys[key]);
-        route::write_spec(place, (uid(at), parties, mode), takes)
+        route::write_spec(place, (uid(at), replica_sets, mode), accepts)
     }
 
-    fn take_write(&mut self, id: u64, steps: Vec<WriteStep>) {
+    fn apply_write_steps(&mut self, id: u64, steps: Vec<WriteStep>) {
         let Some(op) = self.ops.get(&id) else { return };
         let (at, key) = (op.at, op.key);
         let known = (op.known.head().id(), Arc::clone(&op.sets));
-        let Work::Put { copy, w, .. } = op.work else { return };
-        let mut next = Next::Waits;
+        let OpState::Put { copy, w, .. } = op.work else { return };
+        let mut next = NextAction::Wait;
         for step in steps {
             match step {
                 // Often skip replication for W=1, so that the write exists on only one replica.
@@ -192,70 +209,70 @@ impl Sim {
                     self.send(
                         at,
                         node_of(to),
-                        Body::Store { op: id, key, copy, known: known.clone() },
+                        Message::Store { op: id, key, copy, known: known.clone() },
                     );
                 }
                 WriteStep::SendHinted { to, .. } => {
-                    self.send(at, node_of(to), Body::Hint { op: id, key, copy });
+                    self.send(at, node_of(to), Message::Hint { op: id, key, copy });
                 }
-                WriteStep::KeepHint(_) => {}
-                WriteStep::Answer if self.covers(at, key, &known) == Coverage::Known => {
-                    next = Next::Answers;
+                WriteStep::StoreHint(_) => {}
+                WriteStep::Respond if self.check_write(at, key, &known) == Coverage::Known => {
+                    next = NextAction::Respond;
                 }
-                WriteStep::Answer => next = Next::Anew(None),
-                WriteStep::Fail => next = Next::Fails,
+                WriteStep::Respond => next = NextAction::Restart(None),
+                WriteStep::Fail => next = NextAction::Fail,
             }
         }
         match next {
-            Next::Waits => {}
-            Next::Answers => {
-                self.note(|_| format!("op {id} is acknowledged"));
+            NextAction::Wait => {}
+            NextAction::Respond => {
+                self.trace_event(|_| format!("op {id} is acknowledged"));
                 self.acked[key] |= copy;
-                self.counts.acked += 1;
+                self.stats.acked += 1;
                 self.ops.remove(&id);
             }
-            Next::Fails => drop(self.ops.remove(&id)),
-            Next::Anew(with) => self.put_anew(id, with),
+            NextAction::Fail => drop(self.ops.remove(&id)),
+            NextAction::Restart(with) => self.restart_put(id, with),
         }
     }
 
     /// Restarts a write with the latest layouts. The coordinator's own copy is already stored.
-    fn put_anew(&mut self, id: u64, with: Option<usize>) {
+    fn restart_put(&mut self, id: u64, with: Option<usize>) {
         let Some(mut op) = self.ops.remove(&id) else { return };
-        let Work::Put { copy, w, .. } = op.work else { return };
+        let OpState::Put { copy, w, .. } = op.work else { return };
         let (at, key) = (op.at, op.key);
-        op.tries += 1;
-        if op.tries > TRIES_MAX {
+        op.attempts += 1;
+        if op.attempts > TRIES_MAX {
             return;
         }
         if let Some(with) = with {
-            self.exchange(at, with);
+            self.exchange_layouts(at, with);
         }
         op.known = Arc::clone(&self.nodes[at].history);
-        let Some(parties) = self.parties(&op.known, key, w) else { return };
-        let spec = self.write_spec(at, key, &op.known, &parties);
+        let Some(replica_sets) = self.replica_sets(&op.known, key, w) else { return };
+        let spec = self.write_spec(at, key, &op.known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
-        (op.sets, op.work) = (parties.sets.clone().into(), Work::Put { copy, w, write });
-        let anew = self.id();
-        self.note(|_| format!("op {id} restarts as op {anew}: {:?}", parties.write));
-        self.ops.insert(anew, op);
-        self.send(at, at, Body::Stored { op: anew, is_stale: false });
-        self.take_write(anew, steps);
+        (op.sets, op.work) = (replica_sets.origins.clone().into(), OpState::Put { copy, w, write });
+        let new_id = self.allocate_id();
+        self.trace_event(|_| format!("op {id} restarts as op {new_id}: {:?}", replica_sets.write));
+        self.ops.insert(new_id, op);
+        self.send(at, at, Message::StoreResponse { op: new_id, is_stale: false });
+        self.apply_write_steps(new_id, steps);
     }
 
     /// Handles the response to a put's or a read repair's store request.
-    pub(super) fn stored(&mut self, id: u64, from: usize, is_stale: bool) {
+    pub(super) fn on_store_response(&mut self, id: u64, from: usize, is_stale: bool) {
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {
-            Work::Put { .. } if is_stale => self.put_anew(id, Some(from)),
-            Work::Put { write, .. } => {
+            OpState::Put { .. } if is_stale => self.restart_put(id, Some(from)),
+            OpState::Put { write, .. } => {
                 let steps = write.ack(uid(from));
-                self.take_write(id, steps);
+                self.apply_write_steps(id, steps);
             }
-            Work::Get { .. } if is_stale => self.get_anew(id, from),
-            Work::Get { read, .. } => {
-                let steps = read.repair_ended(uid(from), true);
-                self.take_read(id, steps);
+            OpState::Get { .. } if is_stale => self.restart_get(id, from),
+            OpState::Get { read, .. } => {
+                let steps = read.record_repair(uid(from), true);
+                self.apply_read_steps(id, steps);
             }
         }
     }
@@ -263,8 +280,8 @@ impl Sim {
     // === Gets ===
 
     pub(super) fn begin_get(&mut self) {
-        let (acting, key) = (self.acting(), self.rng.below(KEYS));
-        if let Some(at) = self.rng.pick(&acting) {
+        let (active, key) = (self.active_nodes(), self.rng.below(KEYS));
+        if let Some(at) = self.rng.pick(&active) {
             self.begin_get_at(at, key);
         }
     }
@@ -273,30 +290,36 @@ impl Sim {
         if self.is_linearizable() {
             return self.read_register(at, key);
         }
-        let r = self.some_quorum(&Arc::clone(&self.nodes[at].history));
-        self.set_out_get(at, key, (self.acked[key] | self.seen[key], r), 1);
+        let r = self.random_quorum(&Arc::clone(&self.nodes[at].history));
+        self.start_get_attempt(at, key, (self.acked[key] | self.seen[key], r), 1);
     }
 
-    fn set_out_get(&mut self, at: usize, key: usize, (must, r): (Held, Option<u8>), tries: u8) {
+    fn start_get_attempt(
+        &mut self,
+        at: usize,
+        key: usize,
+        (required, r): (WriteMask, Option<u8>),
+        tries: u8,
+    ) {
         let known = Arc::clone(&self.nodes[at].history);
-        let Some(parties) = self.parties(&known, key, None) else { return };
-        let ranks = self.ranks();
+        let Some(replica_sets) = self.replica_sets(&known, key, None) else { return };
+        let ranks = self.random_ranks();
         let spec = route::read_spec(
             (known.head(), self.keyspace, self.keys[key]),
-            (parties.homes.len() as u8, r),
-            (&parties, Mode::Strict),
+            (replica_sets.primaries.len() as u8, r),
+            (&replica_sets, Mode::Strict),
             |uid| ranks[node_of(uid)],
             |_| true,
         );
         let Ok(spec) = spec else { return };
         let needed = spec.quorum.needed;
-        let (under, is_kept) = (parties.under, needed >= parties.w);
+        let (under, is_monotonic) = (replica_sets.read_layout, needed >= replica_sets.w);
         let (read, steps) = Read::start(spec);
-        let id = self.id();
-        self.note(|_| {
+        let id = self.allocate_id();
+        self.trace_event(|_| {
             format!(
                 "n{at} gets k{key}, op {id}: {needed} of {:?} and {:?}",
-                parties.read, parties.write
+                replica_sets.read, replica_sets.write
             )
         });
         self.ops.insert(
@@ -304,91 +327,98 @@ impl Sim {
             Op {
                 at,
                 key,
-                tries,
+                attempts: tries,
                 known,
-                sets: parties.sets.into(),
-                work: Work::Get { must, r, under, is_kept, read: Box::new(read) },
+                sets: replica_sets.origins.into(),
+                work: OpState::Get { required, r, under, is_monotonic, read: Box::new(read) },
             },
         );
-        self.take_read(id, steps);
+        self.apply_read_steps(id, steps);
     }
 
-    fn get_anew(&mut self, id: u64, with: usize) {
+    fn restart_get(&mut self, id: u64, with: usize) {
         let Some(op) = self.ops.remove(&id) else { return };
-        let Work::Get { must, r, .. } = op.work else { return };
-        if op.tries < TRIES_MAX {
-            self.exchange(op.at, with);
-            self.set_out_get(op.at, op.key, (must, r), op.tries + 1);
+        let OpState::Get { required: must, r, .. } = op.work else { return };
+        if op.attempts < TRIES_MAX {
+            self.exchange_layouts(op.at, with);
+            self.start_get_attempt(op.at, op.key, (must, r), op.attempts + 1);
         }
     }
 
-    fn take_read(&mut self, id: u64, steps: Vec<ReadStep>) {
+    fn apply_read_steps(&mut self, id: u64, steps: Vec<ReadStep>) {
         let Some(op) = self.ops.get(&id) else { return };
         let (at, key) = (op.at, op.key);
         let known = (op.known.head().id(), Arc::clone(&op.sets));
-        let Work::Get { under, ref read, .. } = op.work else { return };
-        let copy = writes_in(read.joined());
-        let mut next = Next::Waits;
+        let OpState::Get { under, ref read, .. } = op.work else { return };
+        let copy = mask_from_object(read.merged());
+        let mut next = NextAction::Wait;
         for step in steps {
             match step {
-                ReadStep::Ask(on) => self.send(at, node_of(on), Body::Read { op: id, key, under }),
+                ReadStep::Query(on) => {
+                    self.send(at, node_of(on), Message::Read { op: id, key, under })
+                }
                 ReadStep::Repair(on) => {
                     self.send(
                         at,
                         node_of(on),
-                        Body::Store { op: id, key, copy, known: known.clone() },
+                        Message::Store { op: id, key, copy, known: known.clone() },
                     );
                 }
-                ReadStep::Answer if self.covers(at, key, &known) == Coverage::Known => {
-                    next = Next::Answers;
+                ReadStep::Respond if self.check_write(at, key, &known) == Coverage::Known => {
+                    next = NextAction::Respond;
                 }
-                ReadStep::Answer => next = Next::Anew(Some(at)),
-                ReadStep::Fail => next = Next::Fails,
+                ReadStep::Respond => next = NextAction::Restart(Some(at)),
+                ReadStep::Fail => next = NextAction::Fail,
             }
         }
         match next {
-            Next::Waits => {}
-            Next::Answers => self.answer_get(id, copy),
-            Next::Fails => drop(self.ops.remove(&id)),
-            Next::Anew(_) => self.get_anew(id, at),
+            NextAction::Wait => {}
+            NextAction::Respond => self.complete_get(id, copy),
+            NextAction::Fail => drop(self.ops.remove(&id)),
+            NextAction::Restart(_) => self.restart_get(id, at),
         }
     }
 
-    fn answer_get(&mut self, id: u64, copy: Held) {
+    fn complete_get(&mut self, id: u64, copy: WriteMask) {
         let Some(op) = self.ops.remove(&id) else { return };
-        let Work::Get { must, r, under, is_kept, .. } = op.work else { return };
-        self.note(|_| format!("op {id} returns {copy:b}"));
-        self.counts.read += 1;
+        let OpState::Get { required: must, r, under, is_monotonic: is_kept, .. } = op.work else {
+            return;
+        };
+        self.trace_event(|_| format!("op {id} returns {copy:b}"));
+        self.stats.read += 1;
         let configs = op.known.configs(self.keyspace, self.keys[op.key]);
-        self.counts.read_moving += u64::from(configs.len() > 1);
+        self.stats.read_in_transition += u64::from(configs.len() > 1);
         if is_kept && self.monotonic {
             self.seen[op.key] |= copy;
         }
-        let config = configs.iter().find(|config| config.origin == under).expect("the config that was read should exist");
-        let missed = (0..self.asked.len())
-            .filter(|write| (must & !copy & !self.gone[op.key]) >> write & 1 == 1)
-            .filter(|write| self.is_promised(*write, r, config))
-            .fold(0, |missed: Held, write| missed | 1 << write);
+        let config = configs
+            .iter()
+            .find(|config| config.origin == under)
+            .expect("the config that was read should exist");
+        let missed = (0..self.requested_w.len())
+            .filter(|write| (must & !copy & !self.lost_writes[op.key]) >> write & 1 == 1)
+            .filter(|write| self.is_guaranteed_visible(*write, r, config))
+            .fold(0, |missed: WriteMask, write| missed | 1 << write);
         if missed != 0 {
             let what = match missed & self.acked[op.key] {
                 0 => "which an earlier get returned",
                 _ => "which was acknowledged earlier",
             };
-            self.fails(Failure::Stale(format!(
+            self.record_failure(Failure::Stale(format!(
                 "op {id} at n{} misses {missed:b} of k{}, {what}",
                 op.at, op.key
             )));
         }
     }
 
-    pub(super) fn copy_came(&mut self, id: u64, from: usize, copy: Option<Held>) {
+    pub(super) fn on_read_response(&mut self, id: u64, from: usize, copy: Option<WriteMask>) {
         let Some(op) = self.ops.get_mut(&id) else { return };
-        let Work::Get { read, .. } = &mut op.work else { return };
+        let OpState::Get { read, .. } = &mut op.work else { return };
         match copy {
-            None => self.get_anew(id, from),
+            None => self.restart_get(id, from),
             Some(copy) => {
-                let steps = read.reply(uid(from), object_of(copy));
-                self.take_read(id, steps);
+                let steps = read.reply(uid(from), object_from_mask(copy));
+                self.apply_read_steps(id, steps);
             }
         }
     }
@@ -396,9 +426,9 @@ impl Sim {
     // === Timeouts ===
 
     /// Makes a random request time out on one replica, hedge, or give up.
-    pub(super) fn lose_patience(&mut self) {
+    pub(super) fn time_out_request(&mut self) {
         if self.is_linearizable() {
-            return self.lose_patience_with_a_replica();
+            return self.time_out_proposal();
         }
         let ids: Vec<u64> = self.ops.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return };
@@ -409,24 +439,24 @@ impl Sim {
         let (hedges, silent) = (self.rng.one_in(2), uid(self.rng.below(NODES)));
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {
-            Work::Put { write, .. } => {
+            OpState::Put { write, .. } => {
                 let steps = write.fail(silent);
-                self.take_write(id, steps);
+                self.apply_write_steps(id, steps);
             }
-            Work::Get { read, .. } => {
+            OpState::Get { read, .. } => {
                 let steps = match () {
                     () if hedges => read.hedge(),
-                    () if read.repairing().contains(&silent) => read.repair_ended(silent, false),
+                    () if read.repairing().contains(&silent) => read.record_repair(silent, false),
                     () => read.fail(silent),
                 };
-                self.take_read(id, steps);
+                self.apply_read_steps(id, steps);
             }
         }
     }
 }
 
 /// Builds an object with these writes as siblings, each from a different actor.
-fn object_of(copy: Held) -> Object {
+fn object_from_mask(copy: WriteMask) -> Object {
     let writes = (0..WRITES_MAX as u64).filter(|write| copy >> write & 1 == 1);
     let dot = |write| Dot { actor: Actor(write), counter: Counter(1) };
     let record = |write: u64| Record {
@@ -434,7 +464,7 @@ fn object_of(copy: Held) -> Object {
         request: RequestId(write.into()),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        expires_at_ms: None,
     };
     let upto = writes.clone().map(|write| (Actor(write), Counter(1))).collect();
     Object::from_parts(
@@ -443,6 +473,6 @@ fn object_of(copy: Held) -> Object {
     )
 }
 
-fn writes_in(object: &Object) -> Held {
+fn mask_from_object(object: &Object) -> WriteMask {
     object.clock().upto().keys().fold(0, |copy, actor| copy | 1 << actor.0)
 }

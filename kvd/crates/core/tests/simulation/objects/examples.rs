@@ -1,9 +1,9 @@
 //! Individual scenarios, most of which need an exact order of messages.
 
-use super::node::{Node, add, delete, put, text_length, touch, values};
+use super::node::{Node, add, context_text_length, delete, put, touch, values};
 use kvd_core::version::object::{
-    Action, EXPIRED_KEPT, EXPIRED_MAX, Intent, Object, RETIRE_ABOVE, Rank, ReadCoverage, Scope,
-    Seen, WriteRefused,
+    CausalContext, ContextScope, EXPIRED_KEPT, EXPIRED_MAX, Object, RETIREMENT_THRESHOLD, Rank,
+    ReadCoverage, WriteAction, WriteIntent, WriteRejection,
 };
 
 fn nodes() -> [Node; 2] {
@@ -16,13 +16,13 @@ fn sync(a: &mut Node, b: &mut Node) {
     assert_eq!(a.copy.encode(), b.copy.encode());
 }
 
-fn seen(node: &Node, now_ms: u64) -> Seen {
-    node.copy.context(Scope::VisibleAt(now_ms))
+fn read_context(node: &Node, now_ms: u64) -> CausalContext {
+    node.copy.context(ContextScope::VisibleAt(now_ms))
 }
 
 #[track_caller]
-fn assert_only(object: &Object, now_ms: u64, value: &str, ends_ms: Option<u64>) {
-    assert_eq!(values(object, now_ms), [(value.to_owned(), ends_ms)]);
+fn assert_only(object: &Object, now_ms: u64, value: &str, expires_at_ms: Option<u64>) {
+    assert_eq!(values(object, now_ms), [(value.to_owned(), expires_at_ms)]);
 }
 
 fn retire(node: &mut Node) {
@@ -34,7 +34,7 @@ fn retire(node: &mut Node) {
 fn add_across_crashes(node: &mut Node, count: u64) {
     for now_ms in 1..=count {
         node.crash();
-        assert!(text_length(&node.apply(&add(1, None), now_ms)) < 512);
+        assert!(context_text_length(&node.apply(&add(1, None), now_ms)) < 512);
     }
 }
 
@@ -42,19 +42,23 @@ fn add_across_crashes(node: &mut Node, count: u64) {
 fn a_delete_resets_only_the_increments_it_observed() {
     let [mut a, mut b] = nodes();
     a.apply(&add(1000, None), 1);
-    let context = seen(&a, 1);
+    let context = read_context(&a, 1);
     a.apply(&add(1, None), 2);
-    let etag = seen(&a, 2);
+    let etag = read_context(&a, 2);
     b.apply(&delete(&context), 3); // b has not received the counter
     sync(&mut a, &mut b);
     assert_only(&a.copy, 4, "1", None);
-    assert_ne!(seen(&a, 4), etag, "the context should change, or a conditional get would keep the old sum");
+    assert_ne!(
+        read_context(&a, 4),
+        etag,
+        "the context should change, or a conditional get would keep the old sum"
+    );
 }
 
 #[test]
 fn an_adopted_value_keeps_its_expiry_and_is_counted_once() {
     let [mut a, mut b] = nodes();
-    a.apply(&put(&Seen::default(), "100", Some(3000)), 1);
+    a.apply(&put(&CausalContext::default(), "100", Some(3000)), 1);
     sync(&mut a, &mut b);
     a.apply(&add(-1, None), 2);
     b.apply(&add(-2, Some(9000)), 2);
@@ -66,12 +70,12 @@ fn an_adopted_value_keeps_its_expiry_and_is_counted_once() {
 #[test]
 fn numeric_siblings_are_a_conflict_until_an_add() {
     let [mut a, mut b] = nodes();
-    let legacy = |by| Intent { uses_metadata: false, ..add(by, None) };
+    let legacy = |by| WriteIntent { uses_metadata: false, ..add(by, None) };
     a.apply(&legacy(10), 1);
     b.apply(&legacy(20), 1);
     sync(&mut a, &mut b);
     assert_eq!((values(&a.copy, 2).len(), a.copy.metadata().is_empty()), (2, true));
-    let before = seen(&b, 2);
+    let before = read_context(&b, 2);
     a.apply(&add(1, None), 3);
     assert_only(&a.copy, 3, "31", None);
     b.apply(&delete(&before), 4);
@@ -98,13 +102,13 @@ fn a_counter_created_after_a_delete_does_not_inherit_a_touch() {
     let [mut a, _] = nodes();
     a.apply(&add(1, Some(100)), 1);
     a.apply(&touch(9000), 2);
-    a.apply(&delete(&seen(&a, 3)), 3);
+    a.apply(&delete(&read_context(&a, 3)), 3);
     a.apply(&add(2, Some(50)), 4);
     assert_only(&a.copy, 5, "2", Some(50));
 }
 
 #[test]
-fn a_touched_window_survives_an_owner_that_started_the_next_one() {
+fn touch_extends_a_window_even_if_the_shard_owner_opened_a_new_one() {
     let [mut a, mut b] = nodes();
     a.apply(&add(1, Some(100)), 1);
     sync(&mut a, &mut b);
@@ -134,20 +138,20 @@ fn a_shortened_window_includes_a_shard_that_joined_it_concurrently() {
 fn an_add_is_visible_after_a_faster_clock_opened_a_window() {
     let [mut fast, mut slow] = nodes();
     fast.apply(&add(1, None), 5000);
-    fast.apply(&put(&seen(&fast, 5000), "10", Some(100)), 5000);
+    fast.apply(&put(&read_context(&fast, 5000), "10", Some(100)), 5000);
     sync(&mut fast, &mut slow);
     slow.apply(&add(2, None), 50);
     assert_eq!(slow.copy.sum(51), Ok(12));
 }
 
 #[test]
-fn concurrent_adds_beyond_64_bits_are_shown_exactly() {
+fn concurrent_increments_beyond_64_bits_are_returned_exactly() {
     let [mut a, mut b] = nodes();
     a.apply(&add(i64::MAX, None), 1);
     b.apply(&add(i64::MAX, None), 1);
     sync(&mut a, &mut b);
     assert_only(&a.copy, 2, "18446744073709551614", None);
-    assert_eq!(a.try_apply(&add(1, None), 2), Err(WriteRefused::NoNumber));
+    assert_eq!(a.try_apply(&add(1, None), 2), Err(WriteRejection::NotANumber));
     a.apply(&add(i64::MIN, None), 2);
     assert_eq!(a.copy.sum(3), Ok(i64::MAX - 1));
 }
@@ -162,20 +166,20 @@ fn a_retried_add_counts_once_at_a_replica_that_received_it() {
     }
     b.apply(&first, 2);
     assert_only(&b.copy, 3, "6", None);
-    b.apply(&Intent { action: Action::Add(7), ..first }, 3);
+    b.apply(&WriteIntent { action: WriteAction::Add(7), ..first }, 3);
     assert_only(&b.copy, 4, "13", None);
 }
 
 #[test]
 fn a_touch_loses_to_a_put_or_delete_and_to_a_later_touch() {
     for rank in [None, Some(Rank(1))] {
-        let ranked = |mut intent: Intent, by| {
+        let ranked = |mut intent: WriteIntent, by| {
             intent.record.rank = rank.map(|Rank(rank)| Rank(rank + by));
             intent
         };
         let [mut a, mut b] = nodes();
-        a.apply(&ranked(put(&Seen::default(), "old", Some(9000)), 0), 1);
-        let context = seen(&a, 1);
+        a.apply(&ranked(put(&CausalContext::default(), "old", Some(9000)), 0), 1);
+        let context = read_context(&a, 1);
         a.apply(&touch(20_000), 5000);
         sync(&mut a, &mut b);
         b.apply(&touch(8000), 2); // b's clock is behind
@@ -189,7 +193,7 @@ fn a_touch_loses_to_a_put_or_delete_and_to_a_later_touch() {
         assert_eq!(b.copy.metadata().touched_until_ms(), 30_000);
 
         a.apply(&touch(40_000), 6001);
-        b.apply(&ranked(delete(&seen(&b, 6)), 2), 6);
+        b.apply(&ranked(delete(&read_context(&b, 6)), 2), 6);
         sync(&mut a, &mut b);
         assert_eq!(values(&a.copy, 7), []);
     }
@@ -199,7 +203,7 @@ fn a_touch_loses_to_a_put_or_delete_and_to_a_later_touch() {
 fn expired_values_are_removed_only_as_far_as_the_read_allows() {
     let [mut node, _] = nodes();
     let blind = |now_ms, coverage| {
-        let mut intent = put(&Seen::default(), "v", Some(now_ms + 1));
+        let mut intent = put(&CausalContext::default(), "v", Some(now_ms + 1));
         intent.read.as_mut().unwrap().coverage = coverage;
         intent
     };
@@ -207,10 +211,10 @@ fn expired_values_are_removed_only_as_far_as_the_read_allows() {
     for now_ms in 1..last {
         node.apply(&blind(now_ms, ReadCoverage::Partial), now_ms);
     }
-    let unread = Intent { read: None, ..blind(last, ReadCoverage::All) };
-    assert_eq!(node.try_apply(&unread, last), Err(WriteRefused::NeedsRead));
+    let unread = WriteIntent { read: None, ..blind(last, ReadCoverage::All) };
+    assert_eq!(node.try_apply(&unread, last), Err(WriteRejection::NeedsRead));
     let refused = node.try_apply(&blind(last, ReadCoverage::Partial), last);
-    assert_eq!(refused, Err(WriteRefused::TooManyExpired));
+    assert_eq!(refused, Err(WriteRejection::TooManyExpired));
     node.apply(&blind(last, ReadCoverage::Quorum), last);
     assert_eq!(node.copy.siblings().len(), EXPIRED_KEPT + 1);
     node.apply(&blind(last + 1, ReadCoverage::All), last + 1);
@@ -220,8 +224,8 @@ fn expired_values_are_removed_only_as_far_as_the_read_allows() {
 #[test]
 fn concurrent_empty_values_are_one_value() {
     let [mut a, mut b] = nodes();
-    a.apply(&put(&Seen::default(), "", Some(100)), 1);
-    b.apply(&put(&Seen::default(), "", Some(200)), 1);
+    a.apply(&put(&CausalContext::default(), "", Some(100)), 1);
+    b.apply(&put(&CausalContext::default(), "", Some(200)), 1);
     sync(&mut a, &mut b);
     assert_only(&a.copy, 2, "", Some(200));
     a.apply(&delete(&a.copy.visible(2, |_| 0)[0].context), 2);
@@ -231,11 +235,11 @@ fn concurrent_empty_values_are_one_value() {
 #[test]
 fn two_chained_writers_keep_small_contexts_and_each_others_values() {
     let [mut node, _] = nodes();
-    let mut contexts = [Seen::default(), Seen::default()];
+    let mut contexts = [CausalContext::default(), CausalContext::default()];
     for now_ms in 1..=2000 {
         let writer = now_ms as usize % 2;
         contexts[writer] = node.apply(&put(&contexts[writer], &now_ms.to_string(), None), now_ms);
-        assert!(text_length(&contexts[writer]) < 512);
+        assert!(context_text_length(&contexts[writer]) < 512);
     }
     assert_eq!(values(&node.copy, 2000), ["1999", "2000"].map(|it| (it.to_owned(), None)));
 }
@@ -245,40 +249,40 @@ fn a_key_with_thousands_of_actors_has_a_small_context_and_shrinks() {
     let [mut node, _] = nodes();
     for now_ms in 1..=4200 {
         node.crash();
-        node.apply(&put(&seen(&node, now_ms), "v", None), now_ms);
+        node.apply(&put(&read_context(&node, now_ms), "v", None), now_ms);
     }
     assert_eq!(node.copy.clock().len(), 4200);
-    assert!(text_length(&seen(&node, 4200)) < 512);
+    assert!(context_text_length(&read_context(&node, 4200)) < 512);
     retire(&mut node);
-    assert!(node.copy.clock().len() <= RETIRE_ABOVE);
+    assert!(node.copy.clock().len() <= RETIREMENT_THRESHOLD);
     assert_only(&node.copy, 4200, "v", None);
 }
 
 #[test]
-fn a_context_resets_hundreds_of_shards_exactly_or_is_refused() {
+fn context_resets_hundreds_of_shards_exactly_or_is_rejected() {
     let [mut a, mut b] = nodes();
     b.apply(&add(1000, None), 0);
     add_across_crashes(&mut a, 500);
-    let context = seen(&a, 500);
+    let context = read_context(&a, 500);
     a.apply(&add(7, None), 501);
     let deleted = a.prepare(&delete(&context), 502).unwrap();
     assert_only(&deleted.object, 502, "7", None);
     // Add an old shard that the context did not see to the range that its fingerprint covers.
     sync(&mut a, &mut b);
-    assert_eq!(a.try_apply(&delete(&context), 503), Err(WriteRefused::StaleContext));
+    assert_eq!(a.try_apply(&delete(&context), 503), Err(WriteRejection::StaleContext));
 }
 
 #[test]
 fn a_delete_that_races_a_fold_resets_the_folded_shard() {
     let [mut a, mut b] = nodes();
     add_across_crashes(&mut a, 30);
-    let unmarked = seen(&a, 30);
+    let unmarked = read_context(&a, 30);
     assert!(a.copy.mark_for_retirement());
     sync(&mut a, &mut b);
     assert!(a.copy.complete_retirement(b.copy.retirement_digest().unwrap()));
     assert_only(&a.copy, 31, "30", None);
-    assert!(a.copy.metadata().shard_count() <= RETIRE_ABOVE);
-    assert_eq!(a.try_apply(&delete(&unmarked), 31), Err(WriteRefused::StaleContext));
+    assert!(a.copy.metadata().shard_count() <= RETIREMENT_THRESHOLD);
+    assert_eq!(a.try_apply(&delete(&unmarked), 31), Err(WriteRejection::StaleContext));
     b.apply(&delete(&unmarked), 31);
     sync(&mut a, &mut b);
     assert_eq!(values(&a.copy, 32), []);

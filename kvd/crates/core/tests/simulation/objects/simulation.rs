@@ -5,10 +5,10 @@
 //! explicit sets: the writes that it has received, and the writes that a client saw and replaced.
 //! Each increment adds a distinct power of two, so a sum identifies its increments.
 
-use super::node::{Node, add, delete, put, text_length, touch, values};
+use super::node::{Node, add, context_text_length, delete, put, touch, values};
 use kvd_core::version::object::{
-    Action, Intent, Object, RETIRE_ABOVE, Rank, ReadCoverage, ReplicaRead, Scope, Seen,
-    WriteRefused,
+    CausalContext, ContextScope, Object, RETIREMENT_THRESHOLD, Rank, ReadCoverage, ReplicaRead,
+    WriteAction, WriteIntent, WriteRejection,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ enum Workload {
     Sessions,
     /// Values with a TTL and touches in a last-write-wins keyspace. Only the merge laws and
     /// convergence are checked.
-    NewestSessions,
+    LwwSessions,
     Counter,
     /// A counter with a TTL.
     Windows,
@@ -81,8 +81,8 @@ struct Message {
 
 #[derive(Clone, Default)]
 struct Client {
-    context: Seen,
-    saw: Writes,
+    context: CausalContext,
+    seen_writes: Writes,
     /// The number of retirements that had completed when the client received its context.
     retirements: u64,
 }
@@ -164,7 +164,7 @@ impl Simulation {
     }
 
     fn has_oracle(&self) -> bool {
-        !matches!(self.workload, Workload::Mixed | Workload::NewestSessions)
+        !matches!(self.workload, Workload::Mixed | Workload::LwwSessions)
     }
 
     fn is_counter(&self) -> bool {
@@ -185,7 +185,7 @@ impl Simulation {
 
     /// Merges the copies of a random set of nodes. Also returns whether the set includes every
     /// replica.
-    fn read_some(&mut self) -> (Object, Oracle, bool) {
+    fn read_random_nodes(&mut self) -> (Object, Oracle, bool) {
         let mask = self.below(1 << NODES) | self.below(1 << NODES);
         let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
         let (mut object, mut oracle) = (Object::default(), Oracle::default());
@@ -197,22 +197,22 @@ impl Simulation {
     }
 
     fn read(&mut self, client: usize) {
-        let (object, ..) = self.read_some();
-        let context = object.context(Scope::VisibleAt(self.now_ms));
-        assert!(object.siblings().len() > 1 || text_length(&context) < 512, "{context:?}");
-        let saw = self.visible(&object);
-        self.clients[client] = Client { context, saw, retirements: self.retirements };
+        let (object, ..) = self.read_random_nodes();
+        let context = object.context(ContextScope::VisibleAt(self.now_ms));
+        assert!(object.siblings().len() > 1 || context_text_length(&context) < 512, "{context:?}");
+        let seen_writes = self.visible(&object);
+        self.clients[client] = Client { context, seen_writes, retirements: self.retirements };
     }
 
     /// Generates the next request, and returns it with the writes that it replaces.
-    fn request(&mut self, node: usize, client: usize) -> Option<(Intent, Writes)> {
+    fn next_request(&mut self, node: usize, client: usize) -> Option<(WriteIntent, Writes)> {
         let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
         let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
-        let ends_ms = has_ttl.then_some(self.now_ms + ttl_ms);
+        let expires_at_ms = has_ttl.then_some(self.now_ms + ttl_ms);
         if self.below(4) > 0 {
             self.read(client);
         }
-        let Client { context, saw, retirements } = self.clients[client].clone();
+        let Client { context, seen_writes: saw, retirements } = self.clients[client].clone();
         let (choice, is_mixed) = (self.below(12), self.workload == Workload::Mixed);
         let (mut intent, replaces) = match choice {
             // A fallback that has never merged a replica's copy cannot detect that a context
@@ -222,65 +222,70 @@ impl Simulation {
             }
             0 => (delete(&context), saw),
             _ if self.is_counter() && self.writes >= ADDS_MAX => return None,
-            _ if self.is_counter() => (add(1 << self.writes, ends_ms), Writes::new()),
+            _ if self.is_counter() => (add(1 << self.writes, expires_at_ms), Writes::new()),
             1..4 if has_ttl && node < REPLICAS => {
                 // When the oracle is used, a touch only extends the TTL, so that the latest touch
                 // also has the latest expiry.
                 let ttl_ms = if self.has_oracle() { 2000 } else { ttl_ms };
                 (touch(self.now_ms + ttl_ms), Writes::new())
             }
-            6.. if is_mixed => (add(1, ends_ms), Writes::new()),
-            4 => (put(&Seen::default(), &self.writes.to_string(), ends_ms), Writes::new()),
-            _ => (put(&context, &self.writes.to_string(), ends_ms), saw),
+            6.. if is_mixed => (add(1, expires_at_ms), Writes::new()),
+            4 => (
+                put(&CausalContext::default(), &self.writes.to_string(), expires_at_ms),
+                Writes::new(),
+            ),
+            _ => (put(&context, &self.writes.to_string(), expires_at_ms), saw),
         };
-        if self.workload == Workload::NewestSessions {
+        if self.workload == Workload::LwwSessions {
             intent.record.rank = Some(Rank(self.now_ms + self.below(100) as u64));
         }
         Some((intent, replaces))
     }
 
     fn write(&mut self, node: usize, client: usize) -> Result<(), String> {
-        let Some((mut intent, replaces)) = self.request(node, client) else { return Ok(()) };
+        let Some((mut intent, replaces)) = self.next_request(node, client) else { return Ok(()) };
         let (merged, mut oracle, is_complete) = match self.isolated == Some(node) {
             true => Default::default(),
-            false => self.read_some(),
+            false => self.read_random_nodes(),
         };
         let is_complete = is_complete || self.bug == Some(Bug::TrustsOwnExpiry);
         let coverage = if is_complete { ReadCoverage::All } else { ReadCoverage::Partial };
         intent.read = Some(Box::new(ReplicaRead { merged, coverage }));
         let done = match self.nodes[node].prepare(&intent, self.now_ms) {
             Ok(done) => done,
-            Err(WriteRefused::StaleContext | WriteRefused::NotOneValue(_)) => return Ok(()),
+            Err(WriteRejection::StaleContext | WriteRejection::NotOneValue(_)) => return Ok(()),
             Err(refused) => return Err(format!("a write was rejected: {refused}")),
         };
         oracle.merge(&self.oracles[node]);
         oracle.replaced.extend(&replaces);
         self.replaced.extend(&replaces);
-        let mut saw = Writes::new();
+        let mut seen_writes = Writes::new();
         match intent.action {
-            Action::Touch => saw = self.visible(&done.object),
+            WriteAction::Touch => seen_writes = self.visible(&done.object),
             _ if intent.record.value.is_none() => {}
             _ => {
-                saw.insert(self.writes);
+                seen_writes.insert(self.writes);
                 oracle.received.insert(self.writes);
                 self.writes += 1;
             }
         }
-        let ends_ms = match intent.action {
-            Action::Add(_) => values(&done.object, self.now_ms).last().and_then(|(_, at)| *at),
-            _ => intent.record.ends_ms,
+        let expires_at_ms = match intent.action {
+            WriteAction::Add(_) => values(&done.object, self.now_ms).last().and_then(|(_, at)| *at),
+            _ => intent.record.expires_at_ms,
         };
-        saw.iter().for_each(|write| oracle.extend(*write, ends_ms.unwrap_or(u64::MAX)));
-        if intent.action != Action::Write {
-            saw = self.visible(&done.object);
+        seen_writes
+            .iter()
+            .for_each(|write| oracle.extend(*write, expires_at_ms.unwrap_or(u64::MAX)));
+        if intent.action != WriteAction::Write {
+            seen_writes = self.visible(&done.object);
         }
         self.send(node, done.object.clone(), oracle.clone());
-        if intent.action != Action::Touch && self.below(10) == 0 {
+        if intent.action != WriteAction::Touch && self.below(10) == 0 {
             self.nodes[node].crash(); // crash after sending the write but before syncing it
             return Ok(());
         }
         let context = done.context(&intent, self.now_ms);
-        self.clients[client] = Client { context, saw, retirements: self.retirements };
+        self.clients[client] = Client { context, seen_writes, retirements: self.retirements };
         (self.nodes[node].copy, self.oracles[node]) = (done.object, oracle);
         Ok(())
     }
@@ -366,7 +371,9 @@ impl Simulation {
             return Err(format!("node {node} resurrected write {write} at {} ms", self.now_ms));
         }
         match visible.difference(&oracle.received).next() {
-            Some(write) => Err(format!("node {node} returns write {write}, which it did not receive")),
+            Some(write) => {
+                Err(format!("node {node} returns write {write}, which it did not receive"))
+            }
             None => Ok(()),
         }
     }
@@ -379,7 +386,7 @@ impl Simulation {
             _ => &self.network[index - NODES].object,
         });
         let join = |a: &Object, b: &Object| {
-            let mut joined = a.clone().with_mine(None);
+            let mut joined = a.clone().with_local_actor(None);
             let has_changed = joined.merge(b);
             assert_eq!(has_changed, !joined.agrees_with(a));
             assert_eq!(joined.encode().len(), joined.encoded_len());
@@ -392,7 +399,9 @@ impl Simulation {
             ("idempotent", join(&ab, &ab) == ab && join(&ab, a) == ab),
         ];
         match laws.iter().find(|(_, holds)| !holds) {
-            Some((law, _)) if self.bug.is_none() => Err(format!("merge is not {law}:\n{a:?}\n{b:?}\n{c:?}")),
+            Some((law, _)) if self.bug.is_none() => {
+                Err(format!("merge is not {law}:\n{a:?}\n{b:?}\n{c:?}"))
+            }
             _ => Ok(()),
         }
     }
@@ -416,7 +425,7 @@ impl Simulation {
         }
         let copy = &self.nodes[0].copy;
         let entries = copy.clock().len().max(copy.metadata().shard_count());
-        match entries <= RETIRE_ABOVE + copy.siblings().len() {
+        match entries <= RETIREMENT_THRESHOLD + copy.siblings().len() {
             true => Ok(()),
             false => Err(format!("{entries} entries remain: {copy:?}")),
         }
@@ -430,8 +439,8 @@ fn seeds() -> std::ops::Range<u64> {
 
 #[test]
 fn nothing_is_lost_or_resurrected_and_the_merge_laws_hold() {
-    use Workload::{Counter, Mixed, NewestSessions, Sessions, Siblings, Windows};
-    for workload in [Siblings, Sessions, NewestSessions, Counter, Windows, Mixed] {
+    use Workload::{Counter, LwwSessions, Mixed, Sessions, Siblings, Windows};
+    for workload in [Siblings, Sessions, LwwSessions, Counter, Windows, Mixed] {
         let mut retirements = 0;
         for seed in seeds() {
             let mut simulation = Simulation::new(seed, workload, None);
@@ -439,7 +448,7 @@ fn nothing_is_lost_or_resurrected_and_the_merge_laws_hold() {
             retirements += simulation.retirements;
         }
         println!("{workload:?}: {retirements} retirements");
-        assert!(workload == NewestSessions || retirements >= seeds().end, "{workload:?}");
+        assert!(workload == LwwSessions || retirements >= seeds().end, "{workload:?}");
     }
 }
 

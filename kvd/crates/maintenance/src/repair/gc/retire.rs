@@ -1,8 +1,8 @@
 //! Drives actor retirement. It needs the same agreement as removing a tombstone, so it shares the
 //! tombstone collection pass.
 
-use super::{ASK_TIMEOUT, BATCH_MAX, Candidate, Walk};
-use kvd_cluster::replica::hand_over;
+use super::{BATCH_MAX, Candidate, CollectionPass, QUERY_TIMEOUT};
+use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::repair::merkle::Digest;
@@ -13,28 +13,30 @@ use proto::v1::{Level, ReapSay};
 
 /// Returns this node's status for the retirement with this digest. The caller has checked that it
 /// holds no hint for the key.
-pub(super) fn say(
+pub(super) fn retirement_status(
     store: &Store,
     key: &Key,
     digest: Digest,
-    votes: bool,
+    is_read_eligible: bool,
 ) -> Result<ReapSay, StoreError> {
     Ok(match store.read(key) {
-        Ok(None) if votes => ReapSay::Clear,
-        Ok(Some(copy)) if votes && copy.retirement_digest() == Some(digest.0) => ReapSay::Holds,
+        Ok(None) if is_read_eligible => ReapSay::Clear,
+        Ok(Some(copy)) if is_read_eligible && copy.retirement_digest() == Some(digest.0) => {
+            ReapSay::Holds
+        }
         Ok(_) | Err(StoreError::BadRecord) => ReapSay::Lacks,
         Err(error) => return Err(error),
     })
 }
 
-impl Walk<'_> {
+impl CollectionPass<'_> {
     /// Advances the retirement of every candidate key that this node drives.
     pub(super) async fn retire_actors(&mut self) -> Result<(), String> {
         if !self.node.has_feature(Feature::ObjectMetadata) {
             return Ok(());
         }
-        self.all_there()?;
-        self.ripening.begin_walk();
+        self.check_all_members_available()?;
+        self.grace_tracker.begin_scan();
         let mut retired = 0_u64;
         for keys in self.node.store.take_retirement_candidates().chunks(BATCH_MAX) {
             let mut marked = Vec::new();
@@ -44,13 +46,13 @@ impl Walk<'_> {
             if marked.is_empty() {
                 continue;
             }
-            for Candidate { key, digest, .. } in self.ripe(marked).await {
-                self.ripening.forget(&key);
+            for Candidate { key, digest, .. } in self.confirm_candidates(marked).await {
+                self.grace_tracker.remove(&key);
                 let copy = self.advance(&key, Some(digest)).await;
                 retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
             }
         }
-        self.ripening.end_walk();
+        self.grace_tracker.end_scan();
         if retired > 0 {
             let keys = if retired == 1 { "key" } else { "keys" };
             self.node.events.add(Level::Ok, format!("retired old actors of {retired} {keys}"));
@@ -60,22 +62,22 @@ impl Walk<'_> {
 
     /// Marks a key's old actors unless they are marked already, and returns what the members must confirm.
     async fn mark(&self, key: &Key) -> Option<Candidate> {
-        let homes = self.replicas_if_driver(key)?;
-        self.node.intake.yield_to_requests().await;
+        let primaries = self.replicas_if_driver(key)?;
+        self.node.admission.yield_to_requests().await;
         let mut copy = self.own_copy(key).await?;
-        self.node.store.note_for_retirement(key, &copy);
+        self.node.store.add_retirement_candidate(key, &copy);
         if copy.retirement_digest().is_none() && copy.mark_for_retirement() {
             copy = self.advance(key, None).await?;
         }
-        Some(Candidate { key: key.clone(), digest: Digest(copy.retirement_digest()?), homes })
+        Some(Candidate { key: key.clone(), digest: Digest(copy.retirement_digest()?), primaries })
     }
 
     /// Applies a step to this node's copy and sends the result to the other replicas.
     async fn advance(&self, key: &Key, confirmed: Option<Digest>) -> Option<Object> {
         self.node.store.retire(key.clone(), confirmed).await.ok()?.ok()?;
         let copy = self.own_copy(key).await?;
-        let until = clock::now() + ASK_TIMEOUT;
-        if let Err(why) = hand_over(self.node, self.cluster, key, &copy, until).await {
+        let until = clock::now() + QUERY_TIMEOUT;
+        if let Err(why) = write_to_replicas(self.node, self.cluster, key, &copy, until).await {
             tracing::debug!(why, "failed to replicate a retirement step; repair will deliver it");
         }
         Some(copy)

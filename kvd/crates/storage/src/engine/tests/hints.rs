@@ -1,6 +1,6 @@
 //! Tests of storing, counting, dropping and rejecting hints.
 
-use super::{key, let_go, open, put};
+use super::{drop_and_wait, key, open, put};
 use crate::engine::Store;
 use crate::error::StoreError;
 use crate::record;
@@ -11,7 +11,7 @@ use kvd_core::version::object::Object;
 use kvd_runtime::clock;
 
 #[test]
-fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
+fn hints_are_merged_counted_paged_and_dropped_only_if_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     for i in 0..30 {
@@ -22,7 +22,7 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
         |i: u32| (key(&format!("k{i}")), store.read(&key(&format!("k{i}"))).unwrap().unwrap());
     let keep = |target, i| {
         let (key, object) = copy(i);
-        store.keep_hint(target, key, object, 7).blocking_recv().unwrap()
+        store.store_hint(target, key, object, 7).blocking_recv().unwrap()
     };
     (0..20).for_each(|i| keep(one, i).unwrap());
     (20..30).for_each(|i| keep(two, i).unwrap());
@@ -48,7 +48,7 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
     put(&store, "k0", "newer", 99);
     keep(one, 0).unwrap();
     let drop_as = |key: &Key, object: &Object| {
-        let digest = Digest::of(&record::stored_key(key), object);
+        let digest = Digest::from_object(&record::stored_key(key), object);
         store.drop_hint(one, key.clone(), Some(digest)).blocking_recv().unwrap().unwrap();
     };
     drop_as(&k0, &delivered);
@@ -58,25 +58,25 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
         drop_as(&key, &object);
     }
     assert_eq!(all(&store, one), std::slice::from_ref(&k0));
-    let_go(directory, store); // simulates kill -9
+    drop_and_wait(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     assert_eq!(store.hint_totals()[&one].keys, 1);
     let kept = store.hint(one, &k0).unwrap().unwrap();
-    let digest = Digest::of(&stored, &kept);
+    let digest = Digest::from_object(&stored, &kept);
     store.drop_hint(one, k0, Some(digest)).blocking_recv().unwrap().unwrap();
     assert!(!store.hint_totals().contains_key(&one));
     assert_eq!(all(&store, two).len(), 10);
 }
 
 #[test]
-fn what_is_kept_is_counted_by_arc_and_after_a_restart_counted_anew() {
+fn hints_are_counted_by_arc_and_recounted_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     let keep = |store: &Store, target, i: u32, now_ms| {
         put(store, &format!("k{i}"), "v", i as u128 + 1);
         let key = key(&format!("k{i}"));
         let copy = store.read(&key).unwrap().unwrap();
-        store.keep_hint(target, key, copy, now_ms).blocking_recv().unwrap().unwrap();
+        store.store_hint(target, key, copy, now_ms).blocking_recv().unwrap().unwrap();
     };
     (0..700).for_each(|i| keep(&store, Uid(1), i, 7));
     (700..720).for_each(|i| keep(&store, Uid(2), i, 8));
@@ -94,7 +94,7 @@ fn what_is_kept_is_counted_by_arc_and_after_a_restart_counted_anew() {
     assert_eq!(before.len(), 2);
     assert!(before[&Uid(1)].len() > 300, "the keys should be spread across the ring");
 
-    let_go(directory, store); // simulates kill -9
+    drop_and_wait(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     assert!(sums(&store).is_empty(), "no arcs are reported before the startup scan completes");
     let count = || store.count_hints().blocking_recv().unwrap().unwrap();
@@ -112,28 +112,28 @@ fn what_is_kept_is_counted_by_arc_and_after_a_restart_counted_anew() {
 }
 
 #[test]
-fn past_its_bound_a_hint_is_refused_and_that_is_remembered() {
+fn hint_over_the_size_limit_is_rejected_and_the_overflow_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     put(&store, "k", &"x".repeat(600 << 10), 1);
     let copy = store.read(&key("k")).unwrap().unwrap();
     let keep = |store: &Store, name| {
-        store.keep_hint(Uid(1), key(name), copy.clone(), 7).blocking_recv().unwrap()
+        store.store_hint(Uid(1), key(name), copy.clone(), 7).blocking_recv().unwrap()
     };
     keep(&store, "a").unwrap();
     assert_eq!(keep(&store, "b"), Err(StoreError::HintsFull));
     store.close();
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     let (_directory, store) = open(dir.path());
     let totals = store.hint_totals()[&Uid(1)];
     assert_eq!((totals.keys, totals.overflowed), (1, true));
     store.drop_hint(Uid(1), key("a"), None).blocking_recv().unwrap().unwrap();
     assert!(store.hint_totals()[&Uid(1)].overflowed, "the target still lacks the rejected write");
-    store.forget_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
+    store.clear_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
     assert!(store.hint_totals().is_empty());
     // Discarding hints also sets the overflow flag.
     let before = clock::now();
-    store.note_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
+    store.record_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
     let totals = store.hint_totals()[&Uid(1)];
     assert_eq!((totals.keys, totals.overflowed), (0, true));
     assert!(store.overflowed_at(Uid(1)) >= before);

@@ -1,6 +1,6 @@
 //! Tests of the identity checks and recovery that run when a store is opened.
 
-use super::{SHARD, copy_store, let_go, open, put, try_open};
+use super::{SHARD, copy_store, drop_and_wait, open, put, try_open};
 use crate::engine::OpenError;
 use crate::identity::{DirectoryError, STORE_DIR};
 use crate::locks::read;
@@ -8,7 +8,7 @@ use kvd_runtime::clock;
 use std::time::Duration;
 
 #[test]
-fn files_of_two_nodes_are_not_mixed() {
+fn shard_from_another_node_is_rejected() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     for dir in [&one, &two] {
         let (_directory, store) = open(dir.path());
@@ -16,26 +16,26 @@ fn files_of_two_nodes_are_not_mixed() {
     }
     std::fs::copy(two.path().join(SHARD), one.path().join(SHARD)).unwrap();
     let error = try_open(one.path()).1.err().unwrap();
-    assert!(matches!(error, OpenError::Directory(DirectoryError::Mixed { .. })), "{error}");
+    assert!(matches!(error, OpenError::Directory(DirectoryError::NodeMismatch { .. })), "{error}");
 }
 
 #[test]
-fn files_of_two_parts_of_the_ring_are_not_swapped() {
+fn shard_from_another_token_range_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     store.close();
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     std::fs::copy(dir.path().join("store/shard-1.redb"), dir.path().join(SHARD)).unwrap();
     let error = try_open(dir.path()).1.err().unwrap();
     assert!(error.to_string().contains("different token range"), "{error}");
 }
 
 #[test]
-fn a_lost_database_is_not_taken_for_an_empty_one() {
+fn empty_shard_file_is_reported_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     store.close();
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     std::fs::write(dir.path().join(SHARD), "").unwrap();
     let error = try_open(dir.path()).1.err().unwrap();
     let missing = DirectoryError::DatabaseMissing(dir.path().into(), "shard-0.redb".into());
@@ -43,14 +43,14 @@ fn a_lost_database_is_not_taken_for_an_empty_one() {
 }
 
 #[test]
-fn an_older_database_put_back_begins_another_life() {
+fn restoring_an_older_database_starts_a_new_incarnation() {
     let (dir, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let clean_start = || {
         let (mut directory, store) = open(dir.path());
         let request = 7 + u128::from(directory.start().count);
         let actor = put(&store, "k", "v", request).actor;
         let mark = store.close().unwrap();
-        directory.stopped_cleanly(mark).unwrap();
+        directory.record_clean_shutdown(mark).unwrap();
         actor
     };
     let first = clean_start();
@@ -61,34 +61,34 @@ fn an_older_database_put_back_begins_another_life() {
 }
 
 #[test]
-fn a_file_that_is_no_database_is_an_error_in_words() {
+fn invalid_shard_file_is_reported_as_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     store.close();
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     std::fs::write(dir.path().join(SHARD), vec![7; 4096]).unwrap();
     let error = try_open(dir.path()).1.err().unwrap();
     assert!(matches!(error, OpenError::Files(..)), "{error}");
 }
 
 #[test]
-fn another_life_coordinates_under_another_actor() {
+fn new_incarnation_uses_a_new_actor() {
     let dir = tempfile::tempdir().unwrap();
     let (mut directory, store) = open(dir.path());
     let first = put(&store, "k", "v", 1).actor;
     let mark = store.close().unwrap();
-    directory.stopped_cleanly(mark).unwrap();
-    let_go(directory, store);
+    directory.record_clean_shutdown(mark).unwrap();
+    drop_and_wait(directory, store);
     let (directory, store) = open(dir.path());
     assert_eq!(put(&store, "k", "v", 2).actor, first, "a clean shutdown must preserve the actor");
     store.close();
-    let_go(directory, store); // an unclean shutdown
+    drop_and_wait(directory, store); // an unclean shutdown
     let (_directory, store) = open(dir.path());
     assert_ne!(put(&store, "k", "v", 3).actor, first);
 }
 
 #[test]
-fn starting_again_and_again_does_not_pile_up_log() {
+fn repeated_restarts_do_not_accumulate_log_segments() {
     let dir = tempfile::tempdir().unwrap();
     for start in 0..6 {
         let (directory, store) = open(dir.path());
@@ -100,7 +100,7 @@ fn starting_again_and_again_does_not_pile_up_log() {
             assert!(clock::now() < until, "the replayed memtable was not flushed in time");
             std::thread::yield_now();
         }
-        let_go(directory, store); // without closing the store
+        drop_and_wait(directory, store); // without closing the store
     }
     let names = std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap();
     let files = names.filter(|entry| {

@@ -10,9 +10,9 @@ const KEYS: u64 = 10_000;
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 #[test]
-fn merges_keep_up_with_writes_that_never_pause() {
+fn merges_keep_up_with_continuous_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let mut directory = Directory::open(dir.path()).unwrap();
+    let mut directory = DataDirectory::open(dir.path()).unwrap();
     let disk = Arc::new(RealDisk::new(&dir.path().join(STORE_DIR)).unwrap());
     let options = StoreOptions { write_buffer_bytes: WRITE_BUFFER_BYTES, ..OPTIONS };
     let store = Store::open(&mut directory, disk, &options).unwrap();
@@ -20,27 +20,27 @@ fn merges_keep_up_with_writes_that_never_pause() {
         let dot = Dot { actor: Actor(1), counter: Counter(counter) };
         let value = Some(Value::Plain(Bytes::from_static(b"value")));
         let request = RequestId(counter.into());
-        let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
-        let object = Object::from_parts(Clock::of_dots([dot]), [(dot, record)]);
+        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        let object = Object::from_parts(Clock::from_dots([dot]), [(dot, record)]);
         (key(&format!("k{i}")), object)
     };
     let all = (0..KEYS).map(|i| written(i, i + 1)).collect();
     store.merge_all(all).blocking_recv().unwrap().unwrap();
     store.checkpoint().blocking_recv().unwrap().unwrap();
 
-    let (mut under_way, mut memtables) = (VecDeque::new(), 0);
-    let brought_in = || store.inner.brought_in.load(std::sync::atomic::Ordering::Acquire);
-    let before = brought_in();
-    let owed_ms = || store.inner.merges_owed_ms.load(std::sync::atomic::Ordering::Relaxed);
+    let (mut in_flight, mut memtables) = (VecDeque::new(), 0);
+    let flush_count = || store.inner.flush_count.load(std::sync::atomic::Ordering::Acquire);
+    let before = flush_count();
+    let backlog_ms = || store.inner.merge_backlog_ms.load(std::sync::atomic::Ordering::Relaxed);
     let mut was_throttled = false;
     for i in 0.. {
-        was_throttled |= owed_ms() > 0;
+        was_throttled |= backlog_ms() > 0;
         let (key, object) = written(i * 7919 % KEYS, KEYS + i + 1);
-        under_way.push_back(store.merge(key, object));
-        if under_way.len() >= 500 {
-            under_way.pop_front().unwrap().blocking_recv().unwrap().unwrap();
+        in_flight.push_back(store.merge(key, object));
+        if in_flight.len() >= 500 {
+            in_flight.pop_front().unwrap().blocking_recv().unwrap().unwrap();
         }
-        let now = brought_in() - before;
+        let now = flush_count() - before;
         if now > memtables {
             memtables = now;
             // A shard that falls behind blocks flushes, and therefore all writes, until its whole
@@ -52,5 +52,5 @@ fn merges_keep_up_with_writes_that_never_pause() {
         }
     }
     store.checkpoint().blocking_recv().unwrap().unwrap();
-    assert_eq!((was_throttled, owed_ms()), (true, 0));
+    assert_eq!((was_throttled, backlog_ms()), (true, 0));
 }

@@ -9,25 +9,25 @@ use kvd_core::quorum::scan::Page;
 use proto_base::token::Token;
 
 #[test]
-fn a_scan_walks_one_keyspace_in_token_order_page_by_page() {
+fn scan_pages_through_one_keyspace_in_token_order() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let names: Vec<String> = (0..50).map(|i| format!("key{i}")).collect();
     for (i, name) in names.iter().enumerate() {
         put(&store, name, "v", i as u128 + 1);
     }
-    let elsewhere = Key::new(KeyspaceId::of("other"), Bytes::from_static(b"key1")).unwrap();
+    let elsewhere = Key::new(KeyspaceId::from_name("other"), Bytes::from_static(b"key1")).unwrap();
     let copy = store.read(&key("key1")).unwrap().unwrap();
     store.merge(elsewhere, copy).blocking_recv().unwrap().unwrap();
 
-    let keyspace = KeyspaceId::of("default");
+    let keyspace = KeyspaceId::from_name("default");
     let (mut from, mut seen) = ((Token(0), Bytes::new()), Vec::new());
     loop {
         let page = store.scan(keyspace, &from, Token(u128::MAX), b"key", 7).unwrap();
         assert!(page.entries.len() <= 7);
         seen.extend(page.entries.into_iter().map(|(key, _)| key));
         match page.through {
-            Some(place) => from = place,
+            Some(position) => from = position,
             None => break,
         }
     }
@@ -45,7 +45,7 @@ fn a_scan_walks_one_keyspace_in_token_order_page_by_page() {
 }
 
 #[test]
-fn a_scan_cut_at_another_keyspaces_key_does_not_skip_ours() {
+fn page_ending_in_another_keyspace_does_not_skip_keys() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let ids = [KeyspaceId(1), KeyspaceId(u64::MAX)];
@@ -63,7 +63,7 @@ fn a_scan_cut_at_another_keyspaces_key_does_not_skip_ours() {
             let page = store.scan(id, &from, Token(u128::MAX), b"", 1).unwrap();
             seen += page.entries.len();
             match page.through {
-                Some(place) => from = place,
+                Some(position) => from = position,
                 None => break,
             }
         }
@@ -72,7 +72,7 @@ fn a_scan_cut_at_another_keyspaces_key_does_not_skip_ours() {
 }
 
 #[test]
-fn a_few_records_are_found_among_many_of_other_keyspaces() {
+fn scan_finds_a_small_keyspace_among_large_ones() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     put(&store, "seed", "v", 1);
@@ -100,11 +100,11 @@ fn a_few_records_are_found_among_many_of_other_keyspaces() {
             loop {
                 let page = store.scan(ours, &from, last, b"", limit).unwrap();
                 seen.extend(page.entries.into_iter().map(|(key, _)| key));
-                let Some(place) = page.through else { break };
-                assert!(place > from && place.0 <= last);
-                from = place;
+                let Some(position) = page.through else { break };
+                assert!(position > from && position.0 <= last);
+                from = position;
             }
-            let through = store.nothing_through(ours, last).unwrap();
+            let through = store.empty_through(ours, last).unwrap();
             let next = expected.iter().map(|key| Token::of(key)).find(|token| *token > last);
             assert!(through >= last && next.is_none_or(|next| through < next));
             assert_eq!(through == Token(u128::MAX), next.is_none(), "{partition} of 2^{bits}");
@@ -113,11 +113,11 @@ fn a_few_records_are_found_among_many_of_other_keyspaces() {
     }
     let page = store.scan(none, &(Token(0), Bytes::new()), Token(u128::MAX), b"", 9).unwrap();
     assert!(page.entries.is_empty() && page.through.is_none());
-    assert_eq!(store.nothing_through(none, Token(0)), Ok(Token(u128::MAX)));
+    assert_eq!(store.empty_through(none, Token(0)), Ok(Token(u128::MAX)));
 }
 
 #[test]
-fn a_scan_gets_past_a_value_larger_than_a_page() {
+fn scan_continues_past_a_value_larger_than_a_page() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let large = "x".repeat(3 << 20);
@@ -131,14 +131,14 @@ fn a_scan_gets_past_a_value_larger_than_a_page() {
         store.merge(other, copy).blocking_recv().unwrap().unwrap();
     }
     store.checkpoint().blocking_recv().unwrap().unwrap();
-    for id in [KeyspaceId::of("default"), KeyspaceId(u64::MAX)] {
+    for id in [KeyspaceId::from_name("default"), KeyspaceId(u64::MAX)] {
         let (mut from, mut seen) = ((Token(0), Bytes::new()), 0);
-        while let Page { entries, through: Some(place) } =
+        while let Page { entries, through: Some(position) } =
             store.scan(id, &from, Token(u128::MAX), b"", 100).unwrap()
         {
-            assert!(place > from, "the scan made no progress");
+            assert!(position > from, "the scan made no progress");
             seen += entries.len();
-            from = place;
+            from = position;
         }
         let rest = store.scan(id, &from, Token(u128::MAX), b"", 100).unwrap();
         assert_eq!(seen + rest.entries.len(), 6);

@@ -1,18 +1,18 @@
 //! Tests of large records, which stay in the log, and of value-log garbage collection.
 
-use super::{OPTIONS, key, let_go, open, put};
+use super::{OPTIONS, drop_and_wait, key, open, put};
 use crate::engine::Store;
 use crate::engine::job::Job;
-use crate::engine::value_log_gc::{lying_in, whole_lying_in};
+use crate::engine::value_log_gc::{live_records, live_records_by_full_scan};
 use crate::error::StoreError;
 use crate::identity::STORE_DIR;
 use crate::record;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
-use kvd_core::quorum::pages::Copied;
+use kvd_core::quorum::pages::PageEntry;
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_core::value::Value;
-use kvd_core::version::object::{Action, Intent, Object, Outline, Record};
+use kvd_core::version::object::{Object, Outline, Record, WriteAction, WriteIntent};
 use kvd_core::version::vector::{Actor, Clock};
 use kvd_runtime::clock;
 use proto_base::token::Token;
@@ -30,14 +30,19 @@ fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
 fn overwrite(store: &Store, name: &str, value: &str, request: u128) {
     let seen = store.read(&key(name)).unwrap_or_default();
     let context = Some(seen.map_or_else(Clock::new, |copy| copy.clock().clone()));
-    write_over(store, name, (context, value), request);
+    write_with_context(store, name, (context, value), request);
 }
 
-fn write_over(store: &Store, name: &str, (context, value): (Option<Clock>, &str), request: u128) {
+fn write_with_context(
+    store: &Store,
+    name: &str,
+    (context, value): (Option<Clock>, &str),
+    request: u128,
+) {
     let value = Some(Value::Plain(value.to_owned().into()));
     let record =
-        Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
-    let intent = Intent::new(context, record);
+        Record { value, request: RequestId(request), checksum: 0, rank: None, expires_at_ms: None };
+    let intent = WriteIntent::new(context, record);
     let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
 }
@@ -47,7 +52,7 @@ fn checkpoint(store: &Store) {
 }
 
 /// Flips one bit of a value in the log.
-fn damage(dir: &Path, value: &str) {
+fn corrupt_value(dir: &Path, value: &str) {
     let mut flipped = 0;
     for path in segments(dir) {
         let bytes = std::fs::read(&path).unwrap();
@@ -62,7 +67,7 @@ fn damage(dir: &Path, value: &str) {
 }
 
 #[test]
-fn room_of_what_was_overwritten_and_deleted_is_given_back() {
+fn space_of_overwritten_and_deleted_values_is_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     let value = |round: u128| format!("{round:04}").repeat(5_000);
@@ -84,9 +89,9 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
             request: RequestId(request),
             checksum: 0,
             rank: None,
-            ends_ms: None,
+            expires_at_ms: None,
         };
-        let intent = Intent::new(None, record);
+        let intent = WriteIntent::new(None, record);
         let (_, synced) = store.coordinate(key(&format!("k{name}")), intent, None, 1000, Actor(7));
         synced.blocking_recv().unwrap().unwrap();
     }
@@ -95,7 +100,10 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
     while !is_small() {
         checkpoint(&store);
         let kept = segments(dir.path());
-        assert!(clock::now() < until, "only 1 MB of the 25 MB written is live, but these segments remain: {kept:?}");
+        assert!(
+            clock::now() < until,
+            "only 1 MB of the 25 MB written is live, but these segments remain: {kept:?}"
+        );
         std::thread::yield_now();
     }
     let has_all = |store: &Store| {
@@ -109,7 +117,7 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
         (20..40).for_each(|name| assert_eq!(live(format!("k{name}")), None));
     };
     has_all(&store);
-    let_go(directory, store); // simulates kill -9
+    drop_and_wait(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     has_all(&store);
 }
@@ -117,51 +125,51 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
 /// Touches a key and returns the object for the other replicas.
 fn touch(store: &Store, name: &str, ends_ms: u64) -> Object {
     let (request, ends_ms) = (RequestId(0), Some(ends_ms));
-    let record = Record { value: None, request, checksum: 0, rank: None, ends_ms };
-    let intent = Intent { action: Action::Touch, ..Intent::new(None, record) };
+    let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: ends_ms };
+    let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, record) };
     let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(0));
     synced.blocking_recv().unwrap().unwrap();
     Object::decode(prepared.blocking_recv().unwrap().unwrap().encoded).unwrap()
 }
 
 fn copy(store: &Store, name: &str) -> Object {
-    store.read(&key(name)).unwrap().unwrap().with_mine(None)
+    store.read(&key(name)).unwrap().unwrap().with_local_actor(None)
 }
 
 #[test]
-fn a_touched_record_stays_in_place_and_is_moved_with_its_touch() {
+fn touch_keeps_the_record_location_and_survives_relocation() {
     for (touch_is_first, is_checkpointed) in [(true, true), (false, true), (false, false)] {
         let dir = tempfile::tempdir().unwrap();
         let (_directory, store) = open(dir.path());
         put(&store, "k", &"large".repeat(1000), 1);
         checkpoint(&store);
-        let live = store.inner.shards.lying().unwrap();
+        let live = store.inner.shards.live_bytes_by_segment().unwrap();
         let segment = *live.keys().next().unwrap();
-        let before_touch = lying_in(&store.inner, segment).unwrap();
+        let before_touch = live_records(&store.inner, segment).unwrap();
         let touched = touch(&store, "k", 5000);
         if is_checkpointed {
             checkpoint(&store);
-            assert_eq!(store.inner.shards.lying().unwrap(), live);
+            assert_eq!(store.inner.shards.live_bytes_by_segment().unwrap(), live);
         }
         let moved = match touch_is_first {
-            true => lying_in(&store.inner, segment).unwrap(),
+            true => live_records(&store.inner, segment).unwrap(),
             false => before_touch,
         };
         let (done, when_done) = tokio::sync::oneshot::channel();
-        store.inner.submit(Job::Move { moved, done }, 0);
+        store.inner.submit(Job::Relocate { relocations: moved, done }, 0);
         when_done.blocking_recv().unwrap().unwrap();
         checkpoint(&store);
-        assert!(!store.inner.shards.lying().unwrap().contains_key(&segment));
+        assert!(!store.inner.shards.live_bytes_by_segment().unwrap().contains_key(&segment));
         assert_eq!(copy(&store, "k"), touched);
     }
 }
 
 #[test]
-fn an_outline_is_merged_only_into_a_record_with_its_values() {
+fn outline_merge_requires_the_same_siblings() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [(_first, coordinator), (_second, replica)] = dirs.each_ref().map(|dir| open(dir.path()));
     let merge_outline = |object: &Object| {
-        let (merged, synced) = replica.merge_outline(key("k"), Outline::of(object));
+        let (merged, synced) = replica.merge_outline(key("k"), Outline::from_object(object));
         synced.blocking_recv().unwrap().unwrap();
         merged.blocking_recv().unwrap().unwrap()
     };
@@ -179,21 +187,21 @@ fn an_outline_is_merged_only_into_a_record_with_its_values() {
 }
 
 #[test]
-fn a_corrupt_value_behind_an_amended_pointer_is_detected_and_healed() {
+fn corrupt_value_behind_an_amended_pointer_is_detected_and_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = "precious".repeat(1000);
     put(&store, "k", &value, 1);
     let touched = touch(&store, "k", 5000);
-    damage(dir.path(), &value);
+    corrupt_value(dir.path(), &value);
     assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
-    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 1);
-    store.make_whole(key("k"), touched.clone()).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
+    store.repair_copy(key("k"), touched.clone()).blocking_recv().unwrap().unwrap();
     assert_eq!(copy(&store, "k"), touched);
 }
 
 #[test]
-fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
+fn corrupt_record_does_not_block_relocation_of_its_commit_group() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = |i: u128| format!("<{i}>").repeat(5_000);
@@ -201,25 +209,32 @@ fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
     let written: Vec<_> = (0..20)
         .map(|i| {
             let value = Some(Value::Plain(value(i).into()));
-            let record =
-                Record { value, request: RequestId(i + 1), checksum: 0, rank: None, ends_ms: None };
-            let intent = Intent::new(Some(Clock::new()), record);
+            let record = Record {
+                value,
+                request: RequestId(i + 1),
+                checksum: 0,
+                rank: None,
+                expires_at_ms: None,
+            };
+            let intent = WriteIntent::new(Some(Clock::new()), record);
             store.coordinate(key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1
         })
         .collect();
     written.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
     checkpoint(&store);
-    damage(dir.path(), &value(9));
-    let [segment] = store.inner.shards.lying().unwrap().into_keys().collect::<Vec<_>>()[..] else {
+    corrupt_value(dir.path(), &value(9));
+    let [segment] =
+        store.inner.shards.live_bytes_by_segment().unwrap().into_keys().collect::<Vec<_>>()[..]
+    else {
         panic!("the records should fit in one segment");
     };
-    let moved = whole_lying_in(&store.inner, segment).unwrap();
+    let moved = live_records_by_full_scan(&store.inner, segment).unwrap();
     assert_eq!(moved.len(), 19);
     assert!(moved.iter().all(|it| it.key != record::stored_key(&key("k9"))));
 }
 
 #[test]
-fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there() {
+fn missing_segment_corrupts_only_its_own_records() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
     let value = "precious".repeat(100);
@@ -228,7 +243,7 @@ fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there()
         checkpoint(&store); // starts a new segment
     }
     put(&store, "recent", &value, 9);
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     std::fs::remove_file(segments(dir.path()).into_iter().min().unwrap()).unwrap();
     let (directory, store) = open(dir.path());
     assert!(directory.has_lost_data());
@@ -238,14 +253,14 @@ fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there()
     }
     // The missing segment is reported only once, and the record is then handled like any other
     // corrupt record.
-    let_go(directory, store);
+    drop_and_wait(directory, store);
     let (_directory, store) = open(dir.path());
     put(&store, "gone", &value, 10);
     assert!(store.read(&key("gone")).unwrap().unwrap().is_partial());
 }
 
 #[test]
-fn a_write_that_supersedes_a_value_does_not_read_it() {
+fn overwrite_does_not_read_the_old_value() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let (old, new) = ("old ".repeat(100), "new ".repeat(100));
@@ -255,9 +270,9 @@ fn a_write_that_supersedes_a_value_does_not_read_it() {
         if !is_recent {
             checkpoint(&store);
         }
-        damage(dir.path(), &format!("{old}{request}"));
+        corrupt_value(dir.path(), &format!("{old}{request}"));
         assert_eq!(store.read(&key(&name)), Err(StoreError::BadRecord));
-        write_over(&store, &name, (Some(Clock::of_dots([dot])), &new), request + 1);
+        write_with_context(&store, &name, (Some(Clock::from_dots([dot])), &new), request + 1);
         let copy = store.read(&key(&name)).unwrap().unwrap();
         assert!(!copy.is_partial(), "the overwritten copy should be complete");
         assert_eq!(copy.live(0)[0].1.value, Some(Value::Plain(new.clone().into())));
@@ -265,7 +280,7 @@ fn a_write_that_supersedes_a_value_does_not_read_it() {
 }
 
 #[test]
-fn a_page_whose_values_come_from_elsewhere_does_not_read_them() {
+fn outline_scan_does_not_read_large_values() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = "precious".repeat(100);
@@ -273,15 +288,15 @@ fn a_page_whose_values_come_from_elsewhere_does_not_read_them() {
     put(&store, "small", "x", 2);
     checkpoint(&store);
     let [large, small] = ["large", "small"].map(|name| store.read(&key(name)).unwrap().unwrap());
-    damage(dir.path(), &value);
+    corrupt_value(dir.path(), &value);
     let (keyspace, from, to) =
-        (KeyspaceId::of("default"), (Token(0), Bytes::new()), Token(u128::MAX));
+        (KeyspaceId::from_name("default"), (Token(0), Bytes::new()), Token(u128::MAX));
     let mut copies = store.scan_outlined(keyspace, &from, to, b"", 9).unwrap().entries;
     copies.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let outlined = Copied::Outline(Outline::of(&large));
-    let without_mine = Copied::Whole(small.with_mine(None));
+    let outlined = PageEntry::Outline(Outline::from_object(&large));
+    let without_mine = PageEntry::Full(small.with_local_actor(None));
     let copied = copies.into_iter().map(|(_, copy)| match copy {
-        Copied::Whole(object) => Copied::Whole(object.with_mine(None)),
+        PageEntry::Full(object) => PageEntry::Full(object.with_local_actor(None)),
         outlined => outlined,
     });
     assert!(copied.eq([outlined, without_mine]));
@@ -290,7 +305,7 @@ fn a_page_whose_values_come_from_elsewhere_does_not_read_them() {
 }
 
 #[test]
-fn damage_that_cannot_be_healed_is_shown_to_whoever_compares() {
+fn unrepairable_corruption_changes_the_merkle_hash() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = "precious".repeat(100);
@@ -298,14 +313,14 @@ fn damage_that_cannot_be_healed_is_shown_to_whoever_compares() {
     let sums = || {
         checkpoint(&store);
         let whole = [Span { first: 0, leaves: LEAVES }];
-        store.sums(KeyspaceId::of("default"), &whole).unwrap()
+        store.merkle_hashes(KeyspaceId::from_name("default"), &whole).unwrap()
     };
     let healthy = sums();
-    store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
+    store.expose_corruption(key("k")).blocking_recv().unwrap().unwrap();
     assert_eq!(sums(), healthy, "an intact record must keep its digest");
-    damage(dir.path(), &value);
+    corrupt_value(dir.path(), &value);
     assert_eq!(sums(), healthy, "digests do not cover values");
-    store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
+    store.expose_corruption(key("k")).blocking_recv().unwrap().unwrap();
     let damaged = sums();
     assert!(damaged != healthy && damaged != [0]);
     assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));

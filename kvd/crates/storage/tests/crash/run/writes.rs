@@ -1,96 +1,97 @@
 //! Generates the random writes of a run, submits them and records them in the model.
 
-use super::{ABSENT, Run};
-use crate::answers::{FACTS, refuses_everything, wait};
-use crate::model::{Failure, Write, after, shown, touch_intent, touched, wrong};
+use super::{CrashRun, HINT_TARGET};
+use crate::completions::{METADATA_NAMES, check_rejects_all_operations, wait};
+use crate::model::{Failure, ModelWrite, apply_touch, apply_write, describe, fail, touch_intent};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, RequestId};
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::value::Value;
-use kvd_core::version::object::{Intent, Minter, Object, Outline, Record};
+use kvd_core::version::object::{DotSource, Object, Outline, Record, WriteIntent};
 use kvd_core::version::vector::{Actor, Clock, Dot};
-use kvd_storage::{Answer, Prepared, StoreError, record};
+use kvd_storage::{Completion, PreparedWrite, StoreError, record};
 use std::collections::BTreeSet;
 
 const VALUE_BYTES_MAX: u64 = 20 * 1024;
 
 /// A write that has been submitted to the store and is in flight.
-pub(super) enum Sent {
-    Coordinate(Key, Intent, Actor, Answer<Prepared>, Answer<()>),
-    Merge(Key, Object, Answer<()>),
+pub(super) enum PendingWrite {
+    Coordinate(Key, WriteIntent, Actor, Completion<PreparedWrite>, Completion<()>),
+    Merge(Key, Object, Completion<()>),
     /// A touch that this node coordinates, with its time and the new expiry.
-    Touch(Key, (u64, u64), Answer<()>),
+    Touch(Key, (u64, u64), Completion<()>),
     /// A merge of this object's outline.
-    Outline(Key, Object, Answer<bool>, Answer<()>),
-    Reap(Key, Digest, Answer<()>),
-    Hint(Key, Object, Answer<()>),
-    DropHint(Key, Answer<()>),
-    Fact(&'static str, Vec<u8>, Answer<()>),
-    Checkpoint(Answer<()>),
+    Outline(Key, Object, Completion<bool>, Completion<()>),
+    CollectTombstone(Key, Digest, Completion<()>),
+    Hint(Key, Object, Completion<()>),
+    DropHint(Key, Completion<()>),
+    NodeMetadata(&'static str, Vec<u8>, Completion<()>),
+    Checkpoint(Completion<()>),
 }
 
-impl Run {
+impl CrashRun {
     /// Merges this node's copy of a random key into the simulated peer.
-    pub(super) fn hear_peer(&mut self) {
+    pub(super) fn sync_to_peer(&mut self) {
         let key = self.rng.pick(&self.keys).clone();
-        if let Some(copy) = self.copies.get(&key).and_then(|copies| copies.certain.as_ref()) {
+        if let Some(copy) = self.copies.get(&key).and_then(|copies| copies.acknowledged.as_ref()) {
             self.peer.copies.entry(key).or_default().merge(copy);
         }
     }
 
-    pub(super) fn send(&mut self) -> Sent {
+    pub(super) fn submit_random_write(&mut self) -> PendingWrite {
         let key = self.rng.pick(&self.keys).clone();
         if self.rng.one_in(3)
-            && let Some(sent) = self.send_touch()
+            && let Some(pending) = self.submit_touch()
         {
-            return sent;
+            return pending;
         }
         match self.rng.below(16) {
-            0 => return Sent::Checkpoint(self.store().checkpoint()),
+            0 => return PendingWrite::Checkpoint(self.store().checkpoint()),
             1 => {
-                let name = *self.rng.pick(&FACTS);
+                let name = *self.rng.pick(&METADATA_NAMES);
                 let value = format!("{name} {}", self.rng.bits()).into_bytes();
-                let answer = self.store().put_fact(name, value.clone());
-                return Sent::Fact(name, value, answer);
+                let completion = self.store().put_node_metadata(name, value.clone());
+                return PendingWrite::NodeMetadata(name, value, completion);
             }
             2 => {
                 let object = self.peer_object(&key);
-                let answer =
-                    self.store().keep_hint(ABSENT, key.clone(), object.clone(), self.now_ms);
-                return Sent::Hint(key, object, answer);
+                let completion =
+                    self.store().store_hint(HINT_TARGET, key.clone(), object.clone(), self.now_ms);
+                return PendingWrite::Hint(key, object, completion);
             }
             3 if self.rng.one_in(2) => {
-                let answer = self.store().drop_hint(ABSENT, key.clone(), None);
-                return Sent::DropHint(key, answer);
+                let completion = self.store().drop_hint(HINT_TARGET, key.clone(), None);
+                return PendingWrite::DropHint(key, completion);
             }
             4 if self.rng.one_in(2) => {
-                let copy = self.copies.get(&key).and_then(|copies| copies.certain.clone());
-                let digest = Digest::of(&record::stored_key(&key), &copy.unwrap_or_default());
-                let answer = self.store().reap(key.clone(), digest);
-                return Sent::Reap(key, digest, answer);
+                let copy = self.copies.get(&key).and_then(|copies| copies.acknowledged.clone());
+                let digest =
+                    Digest::from_object(&record::stored_key(&key), &copy.unwrap_or_default());
+                let completion = self.store().collect_tombstone(key.clone(), digest);
+                return PendingWrite::CollectTombstone(key, digest, completion);
             }
             3..=5 => {
                 let object = self.peer_object(&key);
-                let answer = self.store().merge(key.clone(), object.clone());
-                return Sent::Merge(key, object, answer);
+                let completion = self.store().merge(key.clone(), object.clone());
+                return PendingWrite::Merge(key, object, completion);
             }
             _ => {}
         }
-        let intent = self.intent(&key);
+        let intent = self.random_intent(&key);
         let actor = Actor(self.rng.bits());
         self.step_wall_clock();
         let (prepared, synced) =
             self.store().coordinate(key.clone(), intent.clone(), None, self.now_ms, actor);
-        Sent::Coordinate(key, intent, actor, prepared, synced)
+        PendingWrite::Coordinate(key, intent, actor, prepared, synced)
     }
 
     /// Touches a large value in one of the ways that a touch can reach a store.
-    fn send_touch(&mut self) -> Option<Sent> {
+    fn submit_touch(&mut self) -> Option<PendingWrite> {
         let is_hint = self.rng.one_in(5);
         let copies = if is_hint { &self.hints } else { &self.copies };
         let large = copies.iter().filter_map(|(key, copies)| {
-            let copy = copies.certain.as_ref()?;
+            let copy = copies.acknowledged.as_ref()?;
             (copy.encoded_len() > 1024 && copy.value_count(0) == 1).then_some((key, copy))
         });
         let large: Vec<(&Key, &Object)> = large.collect();
@@ -101,23 +102,25 @@ impl Run {
         // The value must not expire, by the simulated clock or by the real one that tombstone
         // collection uses.
         let times = (self.now_ms, u64::MAX / 2 + self.rng.below(1 << 20));
-        let (key, object) = (key.clone(), touched(copy, times)?);
-        let way = self.rng.below(3);
+        let (key, object) = (key.clone(), apply_touch(copy, times)?);
+        let route = self.rng.below(3);
         let store = self.store();
-        Some(match way {
+        Some(match route {
             _ if is_hint => {
-                let answer = store.keep_hint(ABSENT, key.clone(), object.clone(), self.now_ms);
-                Sent::Hint(key, object, answer)
+                let completion =
+                    store.store_hint(HINT_TARGET, key.clone(), object.clone(), self.now_ms);
+                PendingWrite::Hint(key, object, completion)
             }
-            0 => Sent::Merge(key.clone(), object.clone(), store.merge(key, object)),
+            0 => PendingWrite::Merge(key.clone(), object.clone(), store.merge(key, object)),
             1 => {
-                let (merged, synced) = store.merge_outline(key.clone(), Outline::of(&object));
-                Sent::Outline(key, object, merged, synced)
+                let (merged, synced) =
+                    store.merge_outline(key.clone(), Outline::from_object(&object));
+                PendingWrite::Outline(key, object, merged, synced)
             }
             _ => {
                 let intent = touch_intent(times.1);
                 let (_, synced) = store.coordinate(key.clone(), intent, None, times.0, Actor(0));
-                Sent::Touch(key, times, synced)
+                PendingWrite::Touch(key, times, synced)
             }
         })
     }
@@ -133,8 +136,8 @@ impl Run {
         }
     }
 
-    fn intent(&mut self, key: &Key) -> Intent {
-        let copy = self.copies.get(key).and_then(|copies| copies.certain.as_ref());
+    fn random_intent(&mut self, key: &Key) -> WriteIntent {
+        let copy = self.copies.get(key).and_then(|copies| copies.acknowledged.as_ref());
         let siblings: Vec<Dot> =
             copy.map(|copy| copy.siblings().keys().copied().collect()).unwrap_or_default();
         let seen = copy.map(|copy| copy.clock().clone()).unwrap_or_default();
@@ -148,11 +151,11 @@ impl Run {
             }
             _ => Some(seen),
         };
-        let record = self.record(key, delete);
-        Intent::new(context, record)
+        let record = self.random_record(key, delete);
+        WriteIntent::new(context, record)
     }
 
-    fn record(&mut self, key: &Key, delete: bool) -> Record {
+    fn random_record(&mut self, key: &Key, delete: bool) -> Record {
         self.requests += 1;
         let most = if self.rng.one_in(6) { VALUE_BYTES_MAX } else { 200 };
         let length = self.rng.below(most) as usize;
@@ -161,7 +164,13 @@ impl Run {
         let value = (!delete).then_some(value);
         let checksum = record::value_checksum(key.bytes(), value.as_deref());
         let value = value.map(Value::Plain);
-        Record { value, request: RequestId(self.requests), checksum, rank: None, ends_ms: None }
+        Record {
+            value,
+            request: RequestId(self.requests),
+            checksum,
+            rank: None,
+            expires_at_ms: None,
+        }
     }
 
     /// Returns the peer's copy of a key, usually after applying a new write on the peer.
@@ -172,180 +181,183 @@ impl Run {
         }
         let context = local.as_ref().map(|copy| copy.clock().clone()).unwrap_or_default();
         let delete = self.rng.one_in(8);
-        let intent = Intent::new(Some(context), self.record(key, delete));
+        let intent = WriteIntent::new(Some(context), self.random_record(key, delete));
         let fresh_actor = Actor(self.rng.bits());
         let clock = &mut self.peer.clock;
         let minter =
-            Minter { incarnation: Incarnation(2), clock, now_ms: self.now_ms, fresh_actor };
+            DotSource { incarnation: Incarnation(2), clock, now_ms: self.now_ms, fresh_actor };
         let object = Object::coordinate(local, &intent, minter).unwrap().object;
         self.peer.copies.insert(key.clone(), object.clone());
-        object.with_mine(None)
+        object.with_local_actor(None)
     }
 
     /// Waits for in-flight writes in order and records them in the model. Returns false once the
     /// store has stopped.
-    pub(super) fn settle(&mut self, sent: Vec<Sent>) -> Result<bool, Failure> {
+    pub(super) fn wait_for_writes(&mut self, pending: Vec<PendingWrite>) -> Result<bool, Failure> {
         let mut failed = false;
         let mut written = BTreeSet::new();
-        for sent in sent {
-            let outcome = match sent {
-                Sent::Checkpoint(answer) => {
-                    failed |= wait(answer)?.is_err();
+        for pending in pending {
+            let outcome = match pending {
+                PendingWrite::Checkpoint(completion) => {
+                    failed |= wait(completion)?.is_err();
                     continue; // a checkpoint may complete after writes that were submitted later
                 }
-                Sent::Fact(name, value, answer) => {
-                    let outcome = wait(answer)?;
-                    let values = self.facts.entry(name).or_default();
+                PendingWrite::NodeMetadata(name, value, completion) => {
+                    let outcome = wait(completion)?;
+                    let values = self.node_metadata.entry(name).or_default();
                     match &outcome {
-                        Ok(()) => values.certain = Some(value),
-                        Err(_) => values.doubtful.push(value),
+                        Ok(()) => values.acknowledged = Some(value),
+                        Err(_) => values.in_doubt.push(value),
                     }
                     outcome
                 }
-                Sent::Merge(key, object, answer) => {
+                PendingWrite::Merge(key, object, completion) => {
                     written.insert(key.clone());
-                    let outcome = wait(answer)?;
-                    self.wrote(key, Write::Merge(object), None, outcome.is_ok())?;
+                    let outcome = wait(completion)?;
+                    self.record_write(key, ModelWrite::Merge(object), None, outcome.is_ok())?;
                     outcome
                 }
-                Sent::Touch(key, times, answer) => match wait(answer)? {
+                PendingWrite::Touch(key, times, completion) => match wait(completion)? {
                     Err(StoreError::Refused(_)) => Ok(()), // an earlier write changed the siblings
                     outcome => {
                         written.insert(key.clone());
-                        self.wrote(key, Write::Touch(times), None, outcome.is_ok())?;
+                        self.record_write(key, ModelWrite::Touch(times), None, outcome.is_ok())?;
                         outcome
                     }
                 },
-                Sent::Outline(key, object, merged, synced) => {
+                PendingWrite::Outline(key, object, merged, synced) => {
                     written.insert(key.clone());
                     let (merged, outcome) = (wait(merged)?, wait(synced)?);
                     if merged == Ok(true) {
-                        self.wrote(key, Write::Merge(object), None, outcome.is_ok())?;
+                        self.record_write(key, ModelWrite::Merge(object), None, outcome.is_ok())?;
                     }
                     outcome
                 }
-                Sent::Reap(key, digest, answer) => {
+                PendingWrite::CollectTombstone(key, digest, completion) => {
                     written.insert(key.clone());
-                    let outcome = wait(answer)?;
-                    let write = Write::Reap(key.clone(), digest);
-                    self.wrote(key.clone(), write, None, outcome.is_ok())?;
+                    let outcome = wait(completion)?;
+                    let write = ModelWrite::CollectTombstone(key.clone(), digest);
+                    self.record_write(key.clone(), write, None, outcome.is_ok())?;
                     // A removed record takes its actor with it, even if the removal is not acknowledged.
                     if self.copy_in_writer(&key).is_ok_and(|copy| copy.is_none()) {
                         self.actors.remove(&key);
                     }
                     outcome
                 }
-                Sent::Hint(key, object, answer) => match wait(answer)? {
+                PendingWrite::Hint(key, object, completion) => match wait(completion)? {
                     Err(StoreError::HintsFull) => Ok(()),
                     outcome => {
                         let hints = self.hints.entry(key).or_default();
-                        hints.wrote(Write::Merge(object), None, outcome.is_ok())?;
+                        hints.record_write(ModelWrite::Merge(object), None, outcome.is_ok())?;
                         outcome
                     }
                 },
-                Sent::DropHint(key, answer) => {
-                    let outcome = wait(answer)?;
+                PendingWrite::DropHint(key, completion) => {
+                    let outcome = wait(completion)?;
                     let hints = self.hints.entry(key).or_default();
-                    hints.wrote(Write::Drop, None, outcome.is_ok())?;
+                    hints.record_write(ModelWrite::DropHint, None, outcome.is_ok())?;
                     outcome
                 }
-                Sent::Coordinate(key, intent, actor, prepared, synced) => {
+                PendingWrite::Coordinate(key, intent, actor, prepared, synced) => {
                     written.insert(key.clone());
                     let (prepared, outcome) = (wait(prepared)?, wait(synced)?);
                     let prepared = prepared.ok();
                     if outcome.is_ok() && prepared.is_none() {
-                        return wrong("a write was synced without being prepared");
+                        return fail("a write was synced without being prepared");
                     }
-                    self.coordinated(key, intent, actor, prepared, outcome.is_ok())?;
+                    self.check_coordinated_write(key, intent, actor, prepared, outcome.is_ok())?;
                     outcome
                 }
             };
             match outcome {
                 Ok(()) => {}
                 Err(StoreError::Stopped(_)) => failed = true,
-                Err(other) => return wrong(format!("unexpected write error: {other}")),
+                Err(other) => return fail(format!("unexpected write error: {other}")),
             }
         }
         if !failed {
-            return self.reads_agree(&written).map(|()| true);
+            return self.check_reads(&written).map(|()| true);
         }
-        if !self.disk.is_hurt() {
-            return wrong(format!("the store stopped without a disk fault: {:?}", self.store().stopped().borrow()));
+        if !self.disk.has_failed() {
+            return fail(format!(
+                "the store stopped without a disk fault: {:?}",
+                self.store().stopped().borrow()
+            ));
         }
-        refuses_everything(self.store(), &self.keys[0])?;
+        check_rejects_all_operations(self.store(), &self.keys[0])?;
         Ok(false)
     }
 
-    fn coordinated(
+    fn check_coordinated_write(
         &mut self,
         key: Key,
-        intent: Intent,
+        intent: WriteIntent,
         fresh_actor: Actor,
-        prepared: Option<Prepared>,
+        prepared: Option<PreparedWrite>,
         acked: bool,
     ) -> Result<(), Failure> {
         let dot = prepared.as_ref().map(|prepared| prepared.dot);
         if let Some(dot) = dot {
             self.minted_since_stop = true;
             if !self.dots.insert(dot) {
-                return wrong(format!("{dot:?} was issued twice"));
+                return fail(format!("{dot:?} was issued twice"));
             }
             let actor = *self.actors.entry(key.clone()).or_insert(fresh_actor);
             if dot.actor != actor {
-                return wrong(format!("{dot:?} does not use this incarnation's actor {actor:?}"));
+                return fail(format!("{dot:?} does not use this incarnation's actor {actor:?}"));
             }
             if dot.counter <= self.counter_acked {
                 let least = self.counter_acked;
-                return wrong(format!("{dot:?} is not above the acknowledged counter {least:?}"));
+                return fail(format!("{dot:?} is not above the acknowledged counter {least:?}"));
             }
         }
         if let (Some(dot), true) = (dot, acked) {
             self.counter_acked = dot.counter;
         }
-        let write = Write::Coordinate(intent);
+        let write = ModelWrite::Coordinate(intent);
         if let Some(prepared) = prepared {
-            let expected = after(self.copy_in_writer(&key)?.as_ref(), &write, dot)?;
+            let expected = apply_write(self.copy_in_writer(&key)?.as_ref(), &write, dot)?;
             let found = Object::decode(prepared.encoded).unwrap();
             if Some(&found) != expected.as_ref() {
-                let (found, expected) = (shown(Some(&found)), shown(expected.as_ref()));
-                return wrong(format!("{key:?}: prepared {found}, expected {expected}"));
+                let (found, expected) = (describe(Some(&found)), describe(expected.as_ref()));
+                return fail(format!("{key:?}: prepared {found}, expected {expected}"));
             }
         }
-        self.wrote(key, write, dot, acked)
+        self.record_write(key, write, dot, acked)
     }
 
     /// Returns the copy that the writer sees, which includes the unacknowledged writes of its
     /// commit group.
     fn copy_in_writer(&self, key: &Key) -> Result<Option<Object>, Failure> {
         let Some(copies) = self.copies.get(key) else { return Ok(None) };
-        let mut writes = copies.doubtful.iter();
-        writes.try_fold(copies.certain.clone(), |copy, (write, dot)| {
-            after(copy.as_ref(), write, *dot)
+        let mut writes = copies.in_doubt.iter();
+        writes.try_fold(copies.acknowledged.clone(), |copy, (write, dot)| {
+            apply_write(copy.as_ref(), write, *dot)
         })
     }
 
-    fn wrote(
+    fn record_write(
         &mut self,
         key: Key,
-        write: Write,
+        write: ModelWrite,
         dot: Option<Dot>,
         acked: bool,
     ) -> Result<(), Failure> {
-        self.copies.entry(key).or_default().wrote(write, dot, acked)
+        self.copies.entry(key).or_default().record_write(write, dot, acked)
     }
 
-    fn reads_agree(&self, keys: &BTreeSet<Key>) -> Result<(), Failure> {
+    fn check_reads(&self, keys: &BTreeSet<Key>) -> Result<(), Failure> {
         for key in keys {
             let found = match self.store().read(key) {
-                Ok(found) => found.map(|object| object.with_mine(None)),
+                Ok(found) => found.map(|object| object.with_local_actor(None)),
                 // Another storage thread may have hit the injected fault.
-                Err(StoreError::Stopped(_)) if self.disk.is_hurt() => return Ok(()),
-                Err(error) => return wrong(format!("failed to read {key:?}: {error}")),
+                Err(StoreError::Stopped(_)) if self.disk.has_failed() => return Ok(()),
+                Err(error) => return fail(format!("failed to read {key:?}: {error}")),
             };
-            let expected = &self.copies[key].certain;
+            let expected = &self.copies[key].acknowledged;
             if found != *expected {
-                let (found, expected) = (shown(found.as_ref()), shown(expected.as_ref()));
-                return wrong(format!("{key:?}: read {found}, acknowledged {expected}"));
+                let (found, expected) = (describe(found.as_ref()), describe(expected.as_ref()));
+                return fail(format!("{key:?}: read {found}, acknowledged {expected}"));
             }
         }
         Ok(())

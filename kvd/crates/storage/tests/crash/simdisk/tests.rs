@@ -11,27 +11,27 @@ fn write(disk: &SimDisk, name: &str, data: &[u8]) {
 
 fn sync(disk: &SimDisk, name: &str) {
     disk.open(name).unwrap().sync().unwrap();
-    disk.sync_names().unwrap();
+    disk.sync_directory().unwrap();
 }
 
 /// Returns the distinct contents of the file `name` after many simulated power losses. `None` means
 /// that the file was lost.
-fn left_after_power_loss(name: &str, prepare: impl Fn(&SimDisk)) -> BTreeSet<Option<Vec<u8>>> {
+fn contents_after_power_loss(name: &str, prepare: impl Fn(&SimDisk)) -> BTreeSet<Option<Vec<u8>>> {
     let lose = |seed| {
         let disk = SimDisk::new(seed);
         prepare(&disk);
         let left = disk.power_loss(&mut Rng::new(seed));
         assert!(disk.list().is_err(), "the old handle must fail after a power loss");
         let there = left.list().unwrap().contains(&name.to_owned());
-        there.then(|| left.bytes_of(name))
+        there.then(|| left.file_contents(name))
     };
     (0..300).map(lose).collect()
 }
 
 #[test]
-fn what_is_synced_survives_and_what_is_not_may_be_lost_sector_by_sector() {
+fn synced_data_survives_and_unsynced_sectors_may_be_lost() {
     let (old, new) = (vec![1; 1024], vec![2; 1024]);
-    let left = left_after_power_loss("f", |disk| {
+    let left = contents_after_power_loss("f", |disk| {
         write(disk, "f", &old);
         sync(disk, "f");
         write(disk, "f", &new);
@@ -39,7 +39,7 @@ fn what_is_synced_survives_and_what_is_not_may_be_lost_sector_by_sector() {
     let sectors = |first: u8, second: u8| Some([[first; 512], [second; 512]].concat());
     let all = [sectors(1, 1), sectors(1, 2), sectors(2, 1), sectors(2, 2)];
     assert_eq!(left, BTreeSet::from(all), "each sector must be entirely old or entirely new");
-    let left = left_after_power_loss("f", |disk| {
+    let left = contents_after_power_loss("f", |disk| {
         write(disk, "f", &new);
         sync(disk, "f");
     });
@@ -47,8 +47,8 @@ fn what_is_synced_survives_and_what_is_not_may_be_lost_sector_by_sector() {
 }
 
 #[test]
-fn growth_that_is_not_synced_may_be_lost_and_shows_zeros_at_worst() {
-    let left = left_after_power_loss("f", |disk| {
+fn unsynced_append_may_be_lost_or_read_as_zeros() {
+    let left = contents_after_power_loss("f", |disk| {
         write(disk, "f", &[1; 512]);
         sync(disk, "f");
         disk.open("f").unwrap().write_at(512, &[2; 512]).unwrap();
@@ -59,14 +59,14 @@ fn growth_that_is_not_synced_may_be_lost_and_shows_zeros_at_worst() {
 }
 
 #[test]
-fn a_name_that_is_not_synced_may_be_lost() {
+fn unsynced_rename_may_be_lost() {
     let left = |synced: bool| {
-        left_after_power_loss("new", |disk| {
+        contents_after_power_loss("new", |disk| {
             write(disk, "old", b"x");
             sync(disk, "old");
             disk.rename("old", "new").unwrap();
             if synced {
-                disk.sync_names().unwrap();
+                disk.sync_directory().unwrap();
             }
         })
     };
@@ -76,9 +76,9 @@ fn a_name_that_is_not_synced_may_be_lost() {
 }
 
 #[test]
-fn a_lying_or_failing_sync_loses_and_a_killed_process_does_not() {
+fn ignored_or_failed_sync_loses_data_but_a_process_kill_does_not() {
     let lost = |prepare: fn(&SimDisk)| {
-        let left = left_after_power_loss("f", |disk| {
+        let left = contents_after_power_loss("f", |disk| {
             write(disk, "f", &[0; 512]);
             sync(disk, "f");
             prepare(disk);
@@ -86,7 +86,7 @@ fn a_lying_or_failing_sync_loses_and_a_killed_process_does_not() {
         left.contains(&Some(vec![0; 512]))
     };
     assert!(lost(|disk| {
-        disk.lie_about_syncs(true);
+        disk.set_ignore_syncs(true);
         write(disk, "f", &[1; 512]);
         sync(disk, "f");
     }));
@@ -96,18 +96,18 @@ fn a_lying_or_failing_sync_loses_and_a_killed_process_does_not() {
         disk.fail_syncs("f", 0, EIO);
         let error = disk.open("f").unwrap().sync().unwrap_err();
         assert_eq!(error.raw_os_error(), Some(EIO));
-        disk.hurt_no_more();
+        disk.clear_faults();
         sync(disk, "f");
     }));
     let disk = SimDisk::new(1);
     write(&disk, "f", b"cached");
     let disk = disk.restart();
-    assert_eq!(disk.bytes_of("f"), b"cached");
+    assert_eq!(disk.file_contents("f"), b"cached");
 }
 
 #[test]
-fn a_write_is_torn_between_sectors_when_the_power_fails_in_it() {
-    let left = left_after_power_loss("f", |disk| {
+fn power_loss_tears_a_write_at_a_sector_boundary() {
+    let left = contents_after_power_loss("f", |disk| {
         write(disk, "f", &[1; 1536]);
         sync(disk, "f");
         disk.crash_after(0);
@@ -119,10 +119,10 @@ fn a_write_is_torn_between_sectors_when_the_power_fails_in_it() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits() {
+fn full_disk_accepts_only_the_part_of_a_write_that_fits() {
     let disk = SimDisk::new(1);
     write(&disk, "f", &[1; 8192]);
-    disk.capacity(12 * 1024);
+    disk.set_capacity(12 * 1024);
     let file = disk.open("f").unwrap();
     file.write_at(0, &[2; 8192]).unwrap(); // overwriting needs no additional space
     let error = file.write_at(8192, &[3; 8192]).unwrap_err();

@@ -2,17 +2,17 @@
 //! and reached with the minimum number of moves.
 
 use super::super::target::band;
-use super::super::{Plan, bits_wanted, mix, plan, scramble};
-use super::{loads, moved, zone_cap};
+use super::super::{Plan, mix, plan, required_partition_bits, scramble};
+use super::{count_moves, loads, zone_cap};
 use crate::id::Uid;
 use crate::placement::layout::{Member, Table, samples};
 use crate::placement::planner::fair_shares;
 use std::collections::VecDeque;
 
 /// A deterministic pseudo-random number generator.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(1);
         (scramble(scramble(self.0)) % end as u64) as usize
@@ -25,10 +25,10 @@ impl Chance {
 
 /// A cluster that undergoes random changes.
 struct Cluster {
-    chance: Chance,
+    rng: Rng,
     members: Vec<Member>,
     /// The seed for the next member's UID, incremented for each member added.
-    born: u64,
+    next_member_seed: u64,
     zones: usize,
     n: u8,
     bits: u32,
@@ -42,8 +42,8 @@ struct Cluster {
 enum Step {
     Add,
     Remove,
-    Reweigh,
-    Rezone,
+    ChangeWeight,
+    ChangeZone,
     AddTenth,
     ChangeN,
     Double,
@@ -53,8 +53,8 @@ enum Step {
 const STEPS: [Step; 8] = [
     Step::Add,
     Step::Remove,
-    Step::Reweigh,
-    Step::Rezone,
+    Step::ChangeWeight,
+    Step::ChangeZone,
     Step::AddTenth,
     Step::ChangeN,
     Step::Double,
@@ -63,15 +63,16 @@ const STEPS: [Step; 8] = [
 
 impl Cluster {
     fn new(seed: u64, nodes: usize, bits: Option<u32>) -> Self {
-        let mut chance = Chance(scramble(seed));
-        let (zones, n) = (chance.within(1, 5), [3, 3, 3, 1, 2, 5][chance.below(6)]);
+        let mut rng = Rng(scramble(seed));
+        let (zones, n) = (rng.within(1, 5), [3, 3, 3, 1, 2, 5][rng.below(6)]);
         let n = (n as usize).min(nodes) as u8;
-        let spread = [7, 7, 1, 2, 3][chance.below(5)];
+        let spread = [7, 7, 1, 2, 3][rng.below(5)];
         let grows = bits.is_none();
-        let bits = bits.unwrap_or_else(|| bits_wanted(nodes, n, 8));
+        let bits = bits.unwrap_or_else(|| required_partition_bits(nodes, n, 8));
         let table = Table::new(n, vec![0; usize::from(n) << bits]);
-        let (members, born) = (Vec::new(), seed << 20);
-        let mut cluster = Self { chance, members, born, zones, n, bits, spread, grows, table };
+        let (members, next_member_seed) = (Vec::new(), seed << 20);
+        let mut cluster =
+            Self { rng, members, next_member_seed, zones, n, bits, spread, grows, table };
         (0..nodes).for_each(|_| cluster.add());
         cluster.table = cluster.plan(None);
         cluster.check(None);
@@ -83,9 +84,9 @@ impl Cluster {
     }
 
     fn add(&mut self) {
-        self.born += 1;
-        let weight = self.chance.within(1, 8) as u32;
-        let mut member = samples::members(&[weight], 1, self.born).remove(0);
+        self.next_member_seed += 1;
+        let weight = self.rng.within(1, 8) as u32;
+        let mut member = samples::members(&[weight], 1, self.next_member_seed).remove(0);
         member.zone = self.zone();
         self.members.push(member);
         self.members.sort_by_key(|member| member.uid);
@@ -93,28 +94,28 @@ impl Cluster {
 
     /// Returns a random zone, biased toward the lower-numbered zones.
     fn zone(&mut self) -> String {
-        let (a, b) = (self.chance.below(self.zones), self.chance.below(self.zones));
+        let (a, b) = (self.rng.below(self.zones), self.rng.below(self.zones));
         format!("z{}", a.min(b))
     }
 
     /// Applies a change and returns the previous table, relabelled with the new slots.
     fn change(&mut self, step: Step) -> Table {
         let before = self.members.clone();
-        let some = self.chance.below(before.len());
+        let some = self.rng.below(before.len());
         match step {
             Step::Add => self.add(),
             Step::Remove if before.len() > usize::from(self.n) => drop(self.members.remove(some)),
             Step::Remove => {}
-            Step::Reweigh => self.members[some].weight = self.chance.within(1, 8) as u32,
-            Step::Rezone => self.members[some].zone = self.zone(),
+            Step::ChangeWeight => self.members[some].weight = self.rng.within(1, 8) as u32,
+            Step::ChangeZone => self.members[some].zone = self.zone(),
             Step::AddTenth => (0..before.len().div_ceil(10)).for_each(|_| self.add()),
-            Step::ChangeN => self.n = self.chance.within(1, before.len().min(5)) as u8,
+            Step::ChangeN => self.n = self.rng.within(1, before.len().min(5)) as u8,
             Step::Double => {}
-            Step::Spread => self.spread = self.chance.within(1, 4) as u8,
+            Step::Spread => self.spread = self.rng.within(1, 4) as u8,
         }
-        let wanted = bits_wanted(self.members.len(), self.n, self.bits);
+        let required = required_partition_bits(self.members.len(), self.n, self.bits);
         let finer = self.bits + u32::from(step == Step::Double);
-        let finer = finer.max(if self.grows { wanted } else { 0 });
+        let finer = finer.max(if self.grows { required } else { 0 });
         let mut table = self.table.relabelled(&before, &self.members);
         for _ in self.bits..finer {
             table = doubled(&table);
@@ -128,7 +129,7 @@ impl Cluster {
         let before = self.change(step);
         self.table = self.plan(Some(&before));
         self.check(Some(&before));
-        let moved = moved(&before, &self.table);
+        let moved = count_moves(&before, &self.table);
         if exact {
             let start = Plan::start(Some(&before), &self.members, self.n, self.bits, self.spread);
             let least = exact_moves(&start, &before);
@@ -150,7 +151,11 @@ impl Cluster {
         }
         self.check_loads();
         assert_eq!(*table, self.plan(before), "planning should be deterministic");
-        assert_eq!(*table, self.plan(Some(table)), "replanning a planned table should move nothing");
+        assert_eq!(
+            *table,
+            self.plan(Some(table)),
+            "replanning a planned table should move nothing"
+        );
     }
 
     /// Asserts that all loads are within the bands that `target.rs` guarantees.
@@ -177,7 +182,7 @@ fn doubled(table: &Table) -> Table {
 
 fn random_steps(cluster: &mut Cluster, steps: usize, exact: bool) {
     for _ in 0..steps {
-        let step = STEPS[cluster.chance.below(STEPS.len())];
+        let step = STEPS[cluster.rng.below(STEPS.len())];
         if step != Step::Double || cluster.bits < 8 {
             cluster.step(step, exact);
         }
@@ -185,17 +190,17 @@ fn random_steps(cluster: &mut Cluster, steps: usize, exact: bool) {
 }
 
 #[test]
-fn small_clusters_move_as_little_as_can_be() {
+fn small_clusters_move_the_minimum_number_of_replicas() {
     for seed in 0..900 {
-        let mut chance = Chance(seed);
-        let bits = chance.within(2, 4) as u32;
-        let mut cluster = Cluster::new(seed, chance.within(3, 12), Some(bits));
+        let mut rng = Rng(seed);
+        let bits = rng.within(2, 4) as u32;
+        let mut cluster = Cluster::new(seed, rng.within(3, 12), Some(bits));
         random_steps(&mut cluster, 6, true);
     }
 }
 
 #[test]
-fn forty_nodes_move_as_little_as_can_be() {
+fn clusters_of_up_to_40_nodes_move_the_minimum_number_of_replicas() {
     for seed in 1_000..1_010 {
         let mut cluster = Cluster::new(seed, 12 + seed as usize % 29, Some(6));
         random_steps(&mut cluster, 3, true);
@@ -203,7 +208,7 @@ fn forty_nodes_move_as_little_as_can_be() {
 }
 
 #[test]
-fn histories_of_all_sizes_stay_fair_and_whole() {
+fn tables_stay_valid_and_balanced_at_all_cluster_sizes() {
     for seed in 2_000..2_120 {
         let mut cluster = Cluster::new(seed, 3 + seed as usize % 38, None);
         random_steps(&mut cluster, 8, false);
@@ -230,7 +235,7 @@ fn exact_moves(plan: &Plan<'_>, before: &Table) -> usize {
         flow.arc(source, node(slot), plan.target[slot], 0);
         for partition in 0..q {
             let moves = !before.row(partition as u32).contains(&(slot as u16));
-            let zone = zone_of(partition, plan.zones.of_node(slot));
+            let zone = zone_of(partition, plan.zones.zone_of(slot));
             flow.arc(node(slot), zone, 1, i64::from(moves));
         }
     }
@@ -247,35 +252,35 @@ fn exact_moves(plan: &Plan<'_>, before: &Table) -> usize {
 
 struct Arc {
     to: usize,
-    left: usize,
+    residual: usize,
     cost: i64,
 }
 
 /// A flow network. Arcs are stored in pairs, each followed by its reverse.
 struct Flow {
     arcs: Vec<Arc>,
-    of: Vec<Vec<usize>>,
+    outgoing: Vec<Vec<usize>>,
 }
 
 impl Flow {
     fn new(vertices: usize) -> Self {
-        Self { arcs: Vec::new(), of: vec![Vec::new(); vertices] }
+        Self { arcs: Vec::new(), outgoing: vec![Vec::new(); vertices] }
     }
 
     fn arc(&mut self, from: usize, to: usize, most: usize, cost: i64) {
-        self.of[from].push(self.arcs.len());
-        self.arcs.push(Arc { to, left: most, cost });
-        self.of[to].push(self.arcs.len());
-        self.arcs.push(Arc { to: from, left: 0, cost: -cost });
+        self.outgoing[from].push(self.arcs.len());
+        self.arcs.push(Arc { to, residual: most, cost });
+        self.outgoing[to].push(self.arcs.len());
+        self.arcs.push(Arc { to: from, residual: 0, cost: -cost });
     }
 
     fn send_all(&mut self, source: usize, sink: usize) -> (usize, i64) {
         let (mut sent, mut cost) = (0, 0);
-        while let Some((path, length)) = self.shortest(source, sink) {
-            let most = path.iter().map(|&arc| self.arcs[arc].left).min().unwrap();
+        while let Some((path, length)) = self.shortest_path(source, sink) {
+            let most = path.iter().map(|&arc| self.arcs[arc].residual).min().unwrap();
             for arc in path {
-                self.arcs[arc].left -= most;
-                self.arcs[arc ^ 1].left += most;
+                self.arcs[arc].residual -= most;
+                self.arcs[arc ^ 1].residual += most;
             }
             sent += most;
             cost += most as i64 * length;
@@ -283,16 +288,16 @@ impl Flow {
         (sent, cost)
     }
 
-    fn shortest(&self, source: usize, sink: usize) -> Option<(Vec<usize>, i64)> {
-        let mut length = vec![i64::MAX; self.of.len()];
-        let mut by = vec![usize::MAX; self.of.len()];
-        let (mut queue, mut queued) = (VecDeque::from([source]), vec![false; self.of.len()]);
+    fn shortest_path(&self, source: usize, sink: usize) -> Option<(Vec<usize>, i64)> {
+        let mut length = vec![i64::MAX; self.outgoing.len()];
+        let mut by = vec![usize::MAX; self.outgoing.len()];
+        let (mut queue, mut queued) = (VecDeque::from([source]), vec![false; self.outgoing.len()]);
         length[source] = 0;
         while let Some(at) = queue.pop_front() {
             queued[at] = false;
-            for &index in &self.of[at] {
+            for &index in &self.outgoing[at] {
                 let arc = &self.arcs[index];
-                if arc.left > 0 && length[at] + arc.cost < length[arc.to] {
+                if arc.residual > 0 && length[at] + arc.cost < length[arc.to] {
                     (length[arc.to], by[arc.to]) = (length[at] + arc.cost, index);
                     if !std::mem::replace(&mut queued[arc.to], true) {
                         queue.push_back(arc.to);
@@ -311,7 +316,7 @@ impl Flow {
 }
 
 #[test]
-fn a_finer_ring_moves_next_to_nothing() {
+fn splitting_partitions_moves_few_replicas() {
     for (seed, nodes) in [(5_000, 12), (5_001, 30), (5_002, 60), (5_003, 200)] {
         let mut cluster = Cluster::new(seed, nodes, None);
         let moved = cluster.step(Step::Double, false);

@@ -15,10 +15,12 @@
 //! ```
 //! Times are Unix milliseconds. An expiry of `u64::MAX` means none.
 
-use super::{Fields, Metadata, Retirement, Touch};
+use super::{Metadata, MetadataFields, Retirement, Touch};
 use crate::id::RequestId;
 use crate::version::hlc::Counter;
-use crate::version::object::counter::{Head, PnCounter, Position, Shard, ShardTouch, Span, Window};
+use crate::version::object::counter::{
+    ExpiryWindow, PnCounter, Shard, ShardHead, ShardPosition, ShardSpan, ShardTouch,
+};
 use crate::version::object::encoding::{
     DOT_BYTES, DecodeError, get_clock, get_count, get_dot, put_clock, put_dot,
 };
@@ -35,7 +37,7 @@ impl Metadata {
         for (dot, touch) in &fields.touches {
             put_dot(&mut out, *dot);
             out.put_u64(touch.stamp);
-            out.put_u64(touch.ends_ms);
+            out.put_u64(touch.expires_at_ms);
         }
         out.put_u32(fields.retirement.generation);
         out.put_u64(fields.retirement.completed);
@@ -51,7 +53,7 @@ impl Metadata {
         let touched_until_ms = bytes.try_get_u64()?;
         let touches = (0..get_count(bytes, DOT_BYTES)?).map(|_| {
             let dot = get_dot(bytes)?;
-            Ok((dot, Touch { stamp: bytes.try_get_u64()?, ends_ms: bytes.try_get_u64()? }))
+            Ok((dot, Touch { stamp: bytes.try_get_u64()?, expires_at_ms: bytes.try_get_u64()? }))
         });
         let touches = touches.collect::<Result<_, DecodeError>>()?;
         let retirement = Retirement {
@@ -60,8 +62,8 @@ impl Metadata {
             marked: get_clock(bytes)?,
         };
         let counter = (bytes.try_get_u8()? != 0).then(|| get_counter(bytes)).transpose()?;
-        let fields = Fields { touches, touched_until_ms, counter, retirement };
-        let metadata = Self((fields != Fields::default()).then(|| Box::new(fields)));
+        let fields = MetadataFields { touches, touched_until_ms, counter, retirement };
+        let metadata = Self((fields != MetadataFields::default()).then(|| Box::new(fields)));
         // Digests hash the encoding, so a second encoding of the same state must not exist.
         match metadata.encode() == start[..start.len() - bytes.len()] {
             true => Ok(metadata),
@@ -105,7 +107,7 @@ fn get_counter(bytes: &mut Bytes) -> Result<PnCounter, DecodeError> {
 fn get_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
     let actor = Actor(bytes.try_get_u64()?);
     let (latest, span) = (get_position(bytes)?, get_span(bytes)?);
-    let head = Head { latest, span, request: RequestId(bytes.try_get_u128()?) };
+    let head = ShardHead { latest, span, request: RequestId(bytes.try_get_u128()?) };
     let reset = get_position(bytes)?;
     let touch = match bytes.try_get_u8()? {
         0 => None,
@@ -118,20 +120,21 @@ fn get_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
     Ok((actor, Shard { head, reset, touch }))
 }
 
-fn put_span(out: &mut Vec<u8>, span: Span) {
+fn put_span(out: &mut Vec<u8>, span: ShardSpan) {
     put_position(out, span.from);
-    out.put_u64(span.window.ends_ms);
+    out.put_u64(span.window.expires_at_ms);
     out.put_u64(span.window.opened_ms);
 }
 
-fn get_span(bytes: &mut Bytes) -> Result<Span, DecodeError> {
+fn get_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
     let from = get_position(bytes)?;
-    let window = Window { ends_ms: bytes.try_get_u64()?, opened_ms: bytes.try_get_u64()? };
-    Ok(Span { from, window })
+    let window =
+        ExpiryWindow { expires_at_ms: bytes.try_get_u64()?, opened_ms: bytes.try_get_u64()? };
+    Ok(ShardSpan { from, window })
 }
 
 /// Appends a position. Totals have a variable length to keep contexts short.
-pub(crate) fn put_position(out: &mut Vec<u8>, Position { version, total }: Position) {
+pub(crate) fn put_position(out: &mut Vec<u8>, ShardPosition { version, total }: ShardPosition) {
     let sign_bits = if total < 0 { total.leading_ones() } else { total.leading_zeros() };
     let length = (i128::BITS - sign_bits) as usize / 8 + 1;
     out.put_u64(version.0);
@@ -140,7 +143,7 @@ pub(crate) fn put_position(out: &mut Vec<u8>, Position { version, total }: Posit
 }
 
 /// Reads a position written by [`put_position`].
-pub(crate) fn get_position(bytes: &mut Bytes) -> Result<Position, DecodeError> {
+pub(crate) fn get_position(bytes: &mut Bytes) -> Result<ShardPosition, DecodeError> {
     let version = Counter(bytes.try_get_u64()?);
     let length = usize::from(bytes.try_get_u8()?);
     if !(1..=size_of::<i128>()).contains(&length) {
@@ -150,5 +153,5 @@ pub(crate) fn get_position(bytes: &mut Bytes) -> Result<Position, DecodeError> {
     for _ in 1..length {
         total = total << 8 | i128::from(bytes.try_get_u8()?);
     }
-    Ok(Position { version, total })
+    Ok(ShardPosition { version, total })
 }

@@ -1,16 +1,16 @@
 //! The simulated Paxos proposer, modelled on `kvd/crates/cluster/src/proposer.rs`.
 
 use super::*;
-use kvd_core::paxos::change::{self, Applied, Effect, Proposer, Sent};
-use kvd_core::paxos::round::{Round, Stand};
+use kvd_core::paxos::change::{self, Applied, Effect, PriorProposal, Proposer};
+use kvd_core::paxos::round::{Round, RoundStatus};
 
 /// The maximum number of attempts per request.
 const TRIES_MAX: u8 = 6;
 
 /// The last decided state of a key, and the promises for the next ballot. See
 /// `kvd/crates/cluster/src/node/key_locks.rs`.
-pub(super) struct Last {
-    known: Known,
+pub(super) struct LastDecision {
+    known: KnownLayouts,
     decided: Register,
     next: Ballot,
     promises: Promises,
@@ -21,334 +21,378 @@ pub(in super::super) struct Proposal {
     pub(in super::super) at: usize,
     key: usize,
     change: Change,
-    pub(super) task: Task,
-    tries: u8,
-    sent: Option<Sent>,
+    pub(super) task: ProposalPurpose,
+    attempts: u8,
+    sent: Option<PriorProposal>,
     above: Ballot,
-    work: Work,
+    work: ProposalPhase,
 }
 
 /// The purpose of a proposal.
 #[derive(Clone)]
-pub(super) enum Task {
+pub(super) enum ProposalPurpose {
     Request(usize),
     /// Synchronizes the replicas, and then continues the given synchronization, if any.
-    Level(Option<Box<(usize, Compare)>>),
+    Sync(Option<Box<(usize, SyncMessage)>>),
 }
 
-enum Work {
+enum ProposalPhase {
     /// A fast read that checks whether a majority holds the same state. Tracks the states received
     /// and the replicas that have not responded.
-    Look {
+    FastRead {
         needed: usize,
         found: Vec<Register>,
         awaited: BTreeSet<Uid>,
     },
-    Decide(Box<Attempt>),
+    Decide(Box<RoundState>),
 }
 
-struct Attempt {
-    known: Known,
-    homes: Vec<Uid>,
+struct RoundState {
+    known: KnownLayouts,
+    primaries: Vec<Uid>,
     ballot: Ballot,
     next: Ballot,
     round: Round,
     promises: Promises,
-    is_after_another: bool,
+    reuses_promises: bool,
     /// The proposed state, and the result once it is decided.
-    proposed: Option<(Register, Done)>,
+    proposed: Option<(Register, Outcome)>,
     /// The replicas to ask if one of the first fails.
-    later: Vec<Uid>,
+    standby: Vec<Uid>,
     /// The replicas to wait for even after a quorum has responded.
     awaited: BTreeSet<Uid>,
 }
 
 impl Sim {
     /// Starts a proposal that brings all replicas of a key to the same state.
-    pub(in super::super) fn level(
+    pub(in super::super) fn sync_register(
         &mut self,
         at: usize,
         key: usize,
-        then: Option<(usize, Compare)>,
+        then: Option<(usize, SyncMessage)>,
     ) {
-        self.set_out((at, key), Change::read(), Task::Level(then.map(Box::new)));
+        self.start_proposal((at, key), Change::read(), ProposalPurpose::Sync(then.map(Box::new)));
     }
 
-    pub(super) fn set_out(&mut self, (at, key): (usize, usize), change: Change, task: Task) {
+    pub(super) fn start_proposal(
+        &mut self,
+        (at, key): (usize, usize),
+        change: Change,
+        task: ProposalPurpose,
+    ) {
         let history = Arc::clone(&self.nodes[at].history);
-        let looks = change.is_read() && matches!(task, Task::Request(_)) && history.is_settled();
-        let parties = self.parties(&history, key, None).filter(|_| looks);
-        let work = Work::Look { needed: 0, found: Vec::new(), awaited: BTreeSet::new() };
+        let uses_fast_read =
+            change.is_read() && matches!(task, ProposalPurpose::Request(_)) && history.is_settled();
+        let replica_sets = self.replica_sets(&history, key, None).filter(|_| uses_fast_read);
+        let work =
+            ProposalPhase::FastRead { needed: 0, found: Vec::new(), awaited: BTreeSet::new() };
         let (above, sent) = (Ballot::default(), None);
-        let mut proposal = Proposal { at, key, change, task, tries: 0, sent, above, work };
-        let Some(parties) = parties else { return self.decide(proposal) };
-        let (id, needed) = (self.id(), parties.write[0].needed.into());
-        let awaited = parties.read.iter().copied().collect();
-        proposal.work = Work::Look { needed, found: Vec::new(), awaited };
+        let mut proposal = Proposal { at, key, change, task, attempts: 0, sent, above, work };
+        let Some(replica_sets) = replica_sets else { return self.start_round(proposal) };
+        let (id, needed) = (self.allocate_id(), replica_sets.write[0].needed.into());
+        let awaited = replica_sets.read.iter().copied().collect();
+        proposal.work = ProposalPhase::FastRead { needed, found: Vec::new(), awaited };
         self.proposals.insert(id, proposal);
-        for on in parties.read {
-            self.send(at, node_of(on), Body::Look { op: id, key, under: parties.under });
+        for on in replica_sets.read {
+            self.send(
+                at,
+                node_of(on),
+                Message::RegisterRead { op: id, key, under: replica_sets.read_layout },
+            );
         }
     }
 
     /// Handles the response to a fast read. `copy` is `None` if the replica cannot serve it.
-    pub(in super::super) fn looked(&mut self, id: u64, from: Uid, copy: Option<Register>) {
+    pub(in super::super) fn on_fast_read_response(
+        &mut self,
+        id: u64,
+        from: Uid,
+        copy: Option<Register>,
+    ) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
-        let Work::Look { needed, found, awaited } = &mut proposal.work else { return };
+        let ProposalPhase::FastRead { needed, found, awaited } = &mut proposal.work else { return };
         if !awaited.remove(&from) {
             return;
         }
         found.extend(copy);
         let same = |it: &&Register| {
-            found.iter().filter(|other| other.taken() == it.taken()).count() >= *needed
+            found.iter().filter(|other| other.accepted_ballot() == it.accepted_ballot()).count()
+                >= *needed
         };
         let agreed = found.iter().find(same).cloned();
         let is_over = awaited.is_empty();
         match agreed {
-            Some(register) => self.finish(id, &register, &Done::Read),
+            Some(register) => self.finish(id, &register, &Outcome::Read),
             None if is_over => {
                 let proposal = self.proposals.remove(&id).expect("the proposal should exist");
-                self.decide(proposal);
+                self.start_round(proposal);
             }
             None => {}
         }
     }
 
-    fn decide(&mut self, mut it: Proposal) {
+    fn start_round(&mut self, mut it: Proposal) {
         let (at, key) = (it.at, it.key);
         let history = Arc::clone(&self.nodes[at].history);
-        it.tries += 1;
-        let parties = self.parties(&history, key, None).filter(|_| it.tries <= TRIES_MAX);
-        let Some(parties) = parties else { return self.give_up_request(&it) };
-        let known: Known = (history.head().id(), parties.sets.clone().into());
+        it.attempts += 1;
+        let replica_sets =
+            self.replica_sets(&history, key, None).filter(|_| it.attempts <= TRIES_MAX);
+        let Some(replica_sets) = replica_sets else { return self.fail_request(&it) };
+        let known: KnownLayouts = (history.head().id(), replica_sets.origins.clone().into());
         let last = self.nodes[at].registers.last[key].take();
-        let wants_all = matches!(it.task, Task::Level(_));
+        let needs_all = matches!(it.task, ProposalPurpose::Sync(_));
         let is_retry = it.change.attempt == change::Attempt::Retry;
-        let last = last.filter(|last| last.known == known && !wants_all && !is_retry);
-        let is_after_another = last.is_some();
+        let last = last.filter(|last| last.known == known && !needs_all && !is_retry);
+        let reuses_promises = last.is_some();
         let (ballot, round, promises) = match last {
             Some(last) => {
-                let takers: Vec<Uid> = last.promises.keys().copied().collect();
-                let round = Round::after(parties.write.clone(), &takers, &last.decided);
+                let acceptors: Vec<Uid> = last.promises.keys().copied().collect();
+                let round =
+                    Round::continue_from(replica_sets.write.clone(), &acceptors, &last.decided);
                 (last.next, round, last.promises)
             }
             None => {
-                let round = Round::new(parties.write.clone());
+                let round = Round::new(replica_sets.write.clone());
                 (self.ballot_above(at, it.above), round, Promises::new())
             }
         };
-        let mut first = parties.homes.clone();
+        let mut first = replica_sets.primaries.clone();
         self.rng.shuffle(&mut first);
-        let later = match &parties.write[..] {
-            [set] if !wants_all => first.split_off(first.len().min(set.needed.into())),
+        let later = match &replica_sets.write[..] {
+            [set] if !needs_all => first.split_off(first.len().min(set.needed.into())),
             _ => Vec::new(),
         };
         let next = self.ballot_above(at, ballot);
-        let awaited = if wants_all { first.iter().copied().collect() } else { BTreeSet::new() };
-        let (homes, proposed) = (parties.homes, None);
-        it.work = Work::Decide(Box::new(Attempt {
+        let awaited = if needs_all { first.iter().copied().collect() } else { BTreeSet::new() };
+        let (primaries, proposed) = (replica_sets.primaries, None);
+        it.work = ProposalPhase::Decide(Box::new(RoundState {
             known,
-            homes,
+            primaries,
             ballot,
             next,
             round,
             promises,
-            is_after_another,
+            reuses_promises,
             proposed,
-            later,
+            standby: later,
             awaited,
         }));
-        let id = self.id();
-        self.note(|_| format!("n{at} decides k{key}, op {id}, {ballot:?}: {:?}", parties.write));
+        let id = self.allocate_id();
+        self.trace_event(|_| {
+            format!("n{at} decides k{key}, op {id}, {ballot:?}: {:?}", replica_sets.write)
+        });
         self.proposals.insert(id, it);
-        match is_after_another {
+        match reuses_promises {
             true => self.propose(id),
-            false => self.put_to(id, &first, &Ask::Promise(ballot)),
+            false => self.send_paxos_request(id, &first, &AcceptorRequest::Promise(ballot)),
         }
     }
 
-    fn put_to(&mut self, id: u64, whom: &[Uid], ask: &Ask) {
-        for on in whom {
+    fn send_paxos_request(&mut self, id: u64, targets: &[Uid], ask: &AcceptorRequest) {
+        for on in targets {
             let Some(proposal) = self.proposals.get(&id) else { return };
-            let Work::Decide(attempt) = &proposal.work else { return };
-            let (asker, key, known) = (proposal.at, proposal.key, attempt.known.clone());
+            let ProposalPhase::Decide(attempt) = &proposal.work else { return };
+            let (proposer, key, known) = (proposal.at, proposal.key, attempt.known.clone());
             let promises = match ask {
-                Ask::Promise(_) => Promises::new(),
-                Ask::Take { .. } => attempt.promises.clone(),
+                AcceptorRequest::Promise(_) => Promises::new(),
+                AcceptorRequest::Accept { .. } => attempt.promises.clone(),
             };
             // A call without a connection fails immediately.
-            if !self.reaches(asker, node_of(*on)) && (self.healed || self.rng.one_in(2)) {
-                self.told(id, *on, matches!(ask, Ask::Take { .. }), Said::Failed);
+            if !self.can_reach(proposer, node_of(*on)) && (self.healed || self.rng.one_in(2)) {
+                self.on_paxos_response(
+                    id,
+                    *on,
+                    matches!(ask, AcceptorRequest::Accept { .. }),
+                    AcceptorResponse::Failed,
+                );
                 continue;
             }
             let ask = ask.clone();
-            let it = Question { asker, key, ask, known, promises, is_checked: false };
-            self.send(asker, node_of(*on), Body::Ask { op: id, it });
+            let it = AcceptorMessage {
+                proposer,
+                key,
+                request: ask,
+                known,
+                promises,
+                is_validated: false,
+            };
+            self.send(proposer, node_of(*on), Message::PaxosRequest { op: id, request: it });
         }
     }
 
     /// Handles an acceptor's response.
-    pub(in super::super) fn told(&mut self, id: u64, from: Uid, is_take: bool, said: Said) {
+    pub(in super::super) fn on_paxos_response(
+        &mut self,
+        id: u64,
+        from: Uid,
+        is_accept: bool,
+        response: AcceptorResponse,
+    ) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
-        let Work::Decide(attempt) = &mut proposal.work else { return };
-        if attempt.proposed.is_some() != is_take {
+        let ProposalPhase::Decide(attempt) = &mut proposal.work else { return };
+        if attempt.proposed.is_some() != is_accept {
             return; // a late response from the other phase
         }
         let mut stale = None;
-        let is_done = matches!(said, Said::Done(..));
-        let stand = match said {
-            Said::Done(..) if is_take => attempt.round.take(from),
-            Said::Done(register, starts) => {
+        let is_done = matches!(response, AcceptorResponse::Done(..));
+        let status = match response {
+            AcceptorResponse::Done(..) if is_accept => attempt.round.record_accept(from),
+            AcceptorResponse::Done(register, starts) => {
                 attempt.promises.insert(from, starts);
-                attempt.round.promise(from, register)
+                attempt.round.record_promise(from, register)
             }
-            Said::Refused(refused) => attempt.round.fail(from, Some(refused)),
-            Said::Failed => attempt.round.fail(from, None),
-            Said::Stale => {
+            AcceptorResponse::Refused(refused) => attempt.round.record_failure(from, Some(refused)),
+            AcceptorResponse::Failed => attempt.round.record_failure(from, None),
+            AcceptorResponse::Stale => {
                 stale = Some(node_of(from));
-                attempt.round.fail(from, None)
+                attempt.round.record_failure(from, None)
             }
         };
         attempt.awaited.remove(&from);
         let is_awaited = !attempt.awaited.is_empty();
-        match stand {
-            Stand::Met if is_awaited => {}
-            Stand::Met if is_take => self.decided(id),
-            Stand::Met => self.propose(id),
-            Stand::Lost => self.again(id, stale),
-            Stand::Open if !is_done && !is_take => self.ask_the_others(id),
-            Stand::Open => {}
+        match status {
+            RoundStatus::QuorumReached if is_awaited => {}
+            RoundStatus::QuorumReached if is_accept => self.on_decided(id),
+            RoundStatus::QuorumReached => self.propose(id),
+            RoundStatus::Failed => self.retry_round(id, stale),
+            RoundStatus::Pending if !is_done && !is_accept => self.prepare_standby_replicas(id),
+            RoundStatus::Pending => {}
         }
     }
 
-    fn ask_the_others(&mut self, id: u64) {
-        let Some(Proposal { work: Work::Decide(attempt), .. }) = self.proposals.get_mut(&id) else {
+    fn prepare_standby_replicas(&mut self, id: u64) {
+        let Some(Proposal { work: ProposalPhase::Decide(attempt), .. }) =
+            self.proposals.get_mut(&id)
+        else {
             return;
         };
-        let (later, ballot) = (std::mem::take(&mut attempt.later), attempt.ballot);
-        self.put_to(id, &later, &Ask::Promise(ballot));
+        let (later, ballot) = (std::mem::take(&mut attempt.standby), attempt.ballot);
+        self.send_paxos_request(id, &later, &AcceptorRequest::Promise(ballot));
     }
 
     /// Starts the accept phase once a quorum has promised.
     fn propose(&mut self, id: u64) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
-        let Work::Decide(attempt) = &mut proposal.work else { return };
-        let wants_all = matches!(proposal.task, Task::Level(_));
-        let (there, is_decided) = attempt.round.there();
+        let ProposalPhase::Decide(attempt) = &mut proposal.work else { return };
+        let needs_all = matches!(proposal.task, ProposalPurpose::Sync(_));
+        let (current, is_decided) = attempt.round.newest_accepted();
         // Odd keys stay at the protocol level without request histories. No tombstone is collected.
         let keeps_history = proposal.key % 2 == 0;
         let (ballot, sent) = (attempt.ballot, proposal.sent);
         let proposer = Proposer { ballot, keeps_history, sent, ..Proposer::default() };
-        let Applied { register: next, done, effect } =
-            proposal.change.apply_after(&proposer, &there, |_| 0);
+        let Applied { register: next, outcome: done, effect } =
+            proposal.change.apply(&proposer, &current, |_| 0);
         match effect {
-            Effect::None if attempt.is_after_another => return self.again(id, None),
-            Effect::None if is_decided && !wants_all || there.is_blank() => {
-                return self.finish(id, &there, &done);
+            Effect::None if attempt.reuses_promises => return self.retry_round(id, None),
+            Effect::None if is_decided && !needs_all || current.is_blank() => {
+                return self.finish(id, &current, &done);
             }
             Effect::None | Effect::History => {}
-            Effect::Value => proposal.sent = Some(Sent { after: there.last_request() }),
+            Effect::Value => proposal.sent = Some(PriorProposal { after: current.last_request() }),
         }
         let promisers = attempt.round.propose();
-        attempt.later.clear();
+        attempt.standby.clear();
         attempt.proposed = Some((next.clone(), done));
         attempt.awaited =
-            if wants_all { promisers.iter().copied().collect() } else { BTreeSet::new() };
-        let ask = Ask::Take { ballot: attempt.ballot, register: next, next: attempt.next };
-        self.put_to(id, &promisers, &ask);
+            if needs_all { promisers.iter().copied().collect() } else { BTreeSet::new() };
+        let ask =
+            AcceptorRequest::Accept { ballot: attempt.ballot, register: next, next: attempt.next };
+        self.send_paxos_request(id, &promisers, &ask);
     }
 
     /// Completes a round once a quorum has accepted.
-    fn decided(&mut self, id: u64) {
-        let Some(Proposal { at, key, work: Work::Decide(attempt), .. }) = self.proposals.get(&id)
+    fn on_decided(&mut self, id: u64) {
+        let Some(Proposal { at, key, work: ProposalPhase::Decide(attempt), .. }) =
+            self.proposals.get(&id)
         else {
             return;
         };
         let (at, key) = (*at, *key);
-        let (register, done) = attempt.proposed.clone().expect("the round should have a proposal");
-        let takers = attempt.round.takers();
-        let promises = attempt.promises.iter().filter(|(uid, _)| takers.contains(uid));
-        let last = Last {
+        let (register, outcome) =
+            attempt.proposed.clone().expect("the round should have a proposal");
+        let acceptors = attempt.round.acceptors();
+        let promises = attempt.promises.iter().filter(|(uid, _)| acceptors.contains(uid));
+        let last = LastDecision {
             known: attempt.known.clone(),
             decided: register.clone(),
             next: attempt.next,
             promises: promises.map(|(uid, starts)| (*uid, *starts)).collect(),
         };
         let behind: Vec<Uid> =
-            attempt.homes.iter().filter(|uid| !takers.contains(uid)).copied().collect();
+            attempt.primaries.iter().filter(|uid| !acceptors.contains(uid)).copied().collect();
         self.nodes[at].registers.last[key] = Some(last);
         for on in behind {
-            self.send(at, node_of(on), Body::Learn { key, register: register.clone() });
+            self.send(at, node_of(on), Message::Learn { key, register: register.clone() });
         }
-        self.finish(id, &register, &done);
+        self.finish(id, &register, &outcome);
     }
 
-    fn finish(&mut self, id: u64, register: &Register, done: &Done) {
+    fn finish(&mut self, id: u64, register: &Register, outcome: &Outcome) {
         let proposal = self.proposals.remove(&id).expect("the proposal should exist");
         match proposal.task {
-            Task::Request(number) => {
+            ProposalPurpose::Request(number) => {
                 if self.nodes[proposal.at].history.layouts().len() > 1 {
-                    self.counts.read_moving += 1;
+                    self.stats.read_in_transition += 1;
                 }
-                self.answer(number, register, done);
+                self.record_result(number, register, outcome);
             }
-            Task::Level(Some(then)) => self.compare_next(proposal.at, then.0, &then.1),
-            Task::Level(None) => {}
+            ProposalPurpose::Sync(Some(then)) => self.advance_sync(proposal.at, then.0, &then.1),
+            ProposalPurpose::Sync(None) => {}
         }
     }
 
     /// Retries a proposal with the latest known ballot and layouts.
-    fn again(&mut self, id: u64, stale: Option<usize>) {
+    fn retry_round(&mut self, id: u64, stale: Option<usize>) {
         let Some(mut proposal) = self.proposals.remove(&id) else { return };
         let at = proposal.at;
-        if let Work::Decide(attempt) = &proposal.work {
-            proposal.above = attempt.round.above().max(attempt.ballot);
-            proposal.tries -= u8::from(attempt.is_after_another);
+        if let ProposalPhase::Decide(attempt) = &proposal.work {
+            proposal.above = attempt.round.highest_ballot().max(attempt.ballot);
+            proposal.attempts -= u8::from(attempt.reuses_promises);
         }
         if let Some(with) = stale {
-            self.exchange(at, with);
+            self.exchange_layouts(at, with);
         }
-        self.decide(proposal);
+        self.start_round(proposal);
     }
 
-    fn give_up_request(&mut self, it: &Proposal) {
-        let Task::Request(number) = it.task else { return };
+    fn fail_request(&mut self, it: &Proposal) {
+        let ProposalPurpose::Request(number) = it.task else { return };
         let was_sent = it.sent.is_some();
-        self.note(|_| format!("request {number} fails; sent={was_sent}"));
+        self.trace_event(|_| format!("request {number} fails; sent={was_sent}"));
         let request = &mut self.requests[number];
         // The outcome of a retried request is unknown, because an earlier attempt may have been
         // applied.
-        request.is_void = !was_sent && request.change.attempt == change::Attempt::First;
+        request.is_not_applied = !was_sent && request.change.attempt == change::Attempt::First;
     }
 
     /// Times out a random replica of a proposal, or the whole proposal.
-    pub(in super::super) fn lose_patience_with_a_replica(&mut self) {
+    pub(in super::super) fn time_out_proposal(&mut self) {
         let ids: Vec<u64> = self.proposals.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return };
         if self.rng.one_in(6) {
             let proposal = self.proposals.remove(&id).expect("the proposal should exist");
-            return self.give_up_request(&proposal);
+            return self.fail_request(&proposal);
         }
         let silent = uid(self.rng.below(NODES));
         match &self.proposals[&id].work {
-            Work::Look { .. } => self.looked(id, silent, None),
-            Work::Decide(attempt) => {
-                let is_known = attempt.homes.contains(&silent);
+            ProposalPhase::FastRead { .. } => self.on_fast_read_response(id, silent, None),
+            ProposalPhase::Decide(attempt) => {
+                let is_known = attempt.primaries.contains(&silent);
                 let has_promised = attempt.promises.contains_key(&silent);
-                let is_take = attempt.proposed.is_some();
-                match is_known && (is_take || !has_promised) {
-                    true => self.told(id, silent, is_take, Said::Failed),
-                    false => self.ask_the_others(id),
+                let is_accept = attempt.proposed.is_some();
+                match is_known && (is_accept || !has_promised) {
+                    true => self.on_paxos_response(id, silent, is_accept, AcceptorResponse::Failed),
+                    false => self.prepare_standby_replicas(id),
                 }
             }
         }
     }
 
     /// Fails all proposals that are still waiting for responses.
-    pub(in super::super) fn end_what_waits(&mut self) {
+    pub(in super::super) fn fail_pending_proposals(&mut self) {
         while let Some((id, proposal)) = self.proposals.pop_first() {
-            self.note(|_| format!("op {id} times out"));
-            self.give_up_request(&proposal);
+            self.trace_event(|_| format!("op {id} times out"));
+            self.fail_request(&proposal);
         }
     }
 }

@@ -11,25 +11,25 @@ const STEP: Millis = 10_000;
 
 /// Maximum number of intervals at each resolution. The limit is needed because samples can arrive
 /// four times per second. The oldest interval is evicted first.
-pub(super) const STRETCHES_MAX: usize = 1_300;
+pub(super) const INTERVALS_MAX: usize = 1_300;
 
 /// A measurement that covers a time interval.
-pub(super) trait Stretch {
+pub(super) trait MeasuredInterval {
     fn from(&self) -> Millis;
     fn to(&self) -> Millis;
     /// Merges the immediately following interval into this one.
-    fn join(&mut self, next: &Self);
+    fn merge(&mut self, next: &Self);
 }
 
 /// Intervals in chronological order. Times not covered by an interval have no data.
 #[derive(Clone, Debug)]
-pub(super) struct Steps<S> {
+pub(super) struct Timeline<S> {
     fine_span: Millis,
     coarse: VecDeque<S>,
     fine: VecDeque<S>,
 }
 
-impl<S: Stretch> Steps<S> {
+impl<S: MeasuredInterval> Timeline<S> {
     /// Creates a timeline that keeps samples at full resolution for `fine_span`.
     pub(super) fn new(fine_span: Millis) -> Self {
         Self { fine_span, coarse: VecDeque::new(), fine: VecDeque::new() }
@@ -40,18 +40,18 @@ impl<S: Stretch> Steps<S> {
         self.fine.push_back(sample);
         let fine_span = self.fine_span;
         while self.fine.front().is_some_and(|old| old.to() + fine_span < now)
-            || self.fine.len() > STRETCHES_MAX
+            || self.fine.len() > INTERVALS_MAX
         {
             let Some(old) = self.fine.pop_front() else { break };
             match self.coarse.back_mut() {
                 Some(step) if step.to() == old.from() && old.to() - step.from() <= STEP => {
-                    step.join(&old);
+                    step.merge(&old);
                 }
                 _ => self.coarse.push_back(old),
             }
         }
         while self.coarse.front().is_some_and(|step| step.to() + HISTORY_SPAN < now)
-            || self.coarse.len() > STRETCHES_MAX
+            || self.coarse.len() > INTERVALS_MAX
         {
             self.coarse.pop_front();
         }
@@ -62,7 +62,7 @@ impl<S: Stretch> Steps<S> {
     }
 
     /// Returns the intervals that overlap the range from `from` to `to`, newest first.
-    pub(super) fn within(&self, from: Millis, to: Millis) -> impl Iterator<Item = &S> {
+    pub(super) fn overlapping(&self, from: Millis, to: Millis) -> impl Iterator<Item = &S> {
         let newest_first = self.iter().rev();
         newest_first.skip_while(move |it| it.from() >= to).take_while(move |it| it.to() > from)
     }

@@ -1,7 +1,7 @@
 //! Estimates how much data a layout change moves, and checks that the receiving nodes have space
 //! for it.
 
-use kvd_cluster::membership::forming::Disk;
+use kvd_cluster::membership::forming::DiskUsage;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Layout;
@@ -13,50 +13,54 @@ use std::sync::Arc;
 
 /// Upper bound on space amplification, the ratio of disk usage to record bytes. Database pages are
 /// partly filled, and some are free.
-const ON_DISK_MAX: f64 = 2.5;
+const SPACE_AMPLIFICATION_MAX: f64 = 2.5;
 
 /// Estimates of the data sizes and disk usage in the cluster.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sizes {
+pub(super) struct SizeEstimates {
     /// The estimated size of one full copy of each keyspace, in bytes.
-    rings: BTreeMap<KeyspaceId, u64>,
+    keyspace_bytes: BTreeMap<KeyspaceId, u64>,
     /// The total and used bytes of each node's disk.
-    pub disks: BTreeMap<Uid, Disk>,
+    pub disks: BTreeMap<Uid, DiskUsage>,
     /// The measured ratio of disk usage to record bytes, or 0 if it is unknown.
-    on_disk: f64,
+    space_amplification: f64,
 }
 
-impl Sizes {
+impl SizeEstimates {
     /// Collects data sizes from every node. Nodes that do not respond are left out.
-    pub(super) async fn ask(node: &Arc<Node>, cluster: &Cluster) -> Self {
-        let understand = |answer| match answer {
+    pub(super) async fn collect(node: &Arc<Node>, cluster: &Cluster) -> Self {
+        let extract = |answer| match answer {
             answer::Body::Sizes(sizes) => Some(sizes),
             _ => None,
         };
         let body = call::Body::Sizes(SizesCall {});
-        let own = here(node).await;
-        let told = survey::ask_parties(node, cluster, body, || own.clone(), understand).await;
-        let told = told.into_iter().filter_map(|(name, sizes)| {
+        let own = local_sizes(node).await;
+        let reports = survey::call_all_members(node, cluster, body, || own.clone(), extract).await;
+        let reports = reports.into_iter().filter_map(|(name, sizes)| {
             Some((cluster.layout.member_named(&name)?.uid, sizes.ok()?))
         });
-        let told: Vec<(Uid, NodeSizes)> = told.collect();
+        let reports: Vec<(Uid, NodeSizes)> = reports.collect();
         let others = cluster.peers.values().filter_map(|peer| Some((peer.uid, peer.stats()?.0)));
         let stats: BTreeMap<Uid, NodeStats> = others.chain([(node.uid, node.status())]).collect();
         let disks = stats.iter().map(|(uid, stats)| {
             let used = stats.disk_total_bytes.saturating_sub(stats.disk_free_bytes);
             (*uid, (stats.disk_total_bytes, used))
         });
-        let of_both = told.iter().filter_map(|(uid, sizes)| Some((sizes, stats.get(uid)?)));
+        let of_both = reports.iter().filter_map(|(uid, sizes)| Some((sizes, stats.get(uid)?)));
         let (records, files) = of_both.fold((0, 0), |(records, files), (sizes, stats)| {
             let held: u64 = sizes.keyspaces.iter().map(|keyspace| keyspace.bytes).sum();
             (records + held, files + stats.data_bytes)
         });
         let on_disk = if records == 0 { 0.0 } else { files as f64 / records as f64 };
-        Self { rings: rings(&cluster.layout, &told), disks: disks.collect(), on_disk }
+        Self {
+            keyspace_bytes: estimate_keyspace_bytes(&cluster.layout, &reports),
+            disks: disks.collect(),
+            space_amplification: on_disk,
+        }
     }
 
     /// Adds the disks of joining nodes.
-    pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, Disk>) -> Self {
+    pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, DiskUsage>) -> Self {
         self.disks.extend(disks);
         self
     }
@@ -67,31 +71,38 @@ impl Sizes {
         let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
             let n = layout.keyspace_by_id(*id)?.n;
             let copies = layout.copies(n)[usize::from(slot)];
-            Some(part(*bytes, copies, layout.partition_bits()))
+            Some(partition_share(*bytes, copies, layout.partition_bits()))
         };
-        self.rings.iter().filter_map(of_keyspace).sum()
+        self.keyspace_bytes.iter().filter_map(of_keyspace).sum()
     }
 
     /// Returns the estimated disk space needed for `bytes` of records.
-    pub(super) fn on_disk(&self, bytes: u64) -> u64 {
-        let times = if self.on_disk == 0.0 { ON_DISK_MAX } else { self.on_disk };
-        (bytes as f64 * times.clamp(1.0, ON_DISK_MAX)) as u64
+    pub(super) fn disk_bytes_for(&self, bytes: u64) -> u64 {
+        let times = if self.space_amplification == 0.0 {
+            SPACE_AMPLIFICATION_MAX
+        } else {
+            self.space_amplification
+        };
+        (bytes as f64 * times.clamp(1.0, SPACE_AMPLIFICATION_MAX)) as u64
     }
 }
 
 /// Returns the share of `ring` bytes that falls on `partitions` out of 2^`bits` partitions.
-fn part(ring: u64, partitions: u32, bits: u32) -> u64 {
+fn partition_share(ring: u64, partitions: u32, bits: u32) -> u64 {
     ((u128::from(ring) * u128::from(partitions)) >> bits) as u64
 }
 
 /// Estimates the size of one full copy of each keyspace from the sizes that members report and the
 /// number of partition copies they hold.
-fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64> {
+fn estimate_keyspace_bytes(
+    layout: &Layout,
+    reports: &[(Uid, NodeSizes)],
+) -> BTreeMap<KeyspaceId, u64> {
     let mut rings = BTreeMap::new();
     for (id, keyspace) in layout.keyspaces() {
         let copies = layout.copies(keyspace.n);
         let (mut bytes, mut held) = (0_u128, 0_u128);
-        for (uid, sizes) in told {
+        for (uid, sizes) in reports {
             let Some(slot) = layout.slot(*uid) else { continue };
             let mut of_it = sizes.keyspaces.iter().filter(|it| it.keyspace == id.0);
             bytes += u128::from(of_it.next().map_or(0, |it| it.bytes));
@@ -103,9 +114,9 @@ fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64
 }
 
 /// Returns the size of each keyspace on this node.
-pub async fn here(node: &Node) -> NodeSizes {
+pub async fn local_sizes(node: &Node) -> NodeSizes {
     let store = node.store.clone();
-    let sizes = blocking::spawn(move || store.sizes()).await;
+    let sizes = blocking::spawn(move || store.keyspace_sizes()).await;
     // Report no data if the store has stopped.
     let sizes = sizes.ok().and_then(Result::ok).unwrap_or_default();
     let keyspaces = sizes.into_iter().map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes });
@@ -114,7 +125,7 @@ pub async fn here(node: &Node) -> NodeSizes {
 
 /// The data movement between two layouts.
 #[derive(Debug, Default)]
-pub(super) struct Moved {
+pub(super) struct DataMovement {
     /// The number of partition copies that each node receives.
     pub arriving: BTreeMap<Uid, u32>,
     /// The estimated number of bytes that each node receives.
@@ -123,9 +134,9 @@ pub(super) struct Moved {
     pub transitions: u64,
 }
 
-impl Moved {
+impl DataMovement {
     /// Computes the data movement from `before` to `after`.
-    pub(super) fn between(before: &Layout, after: &Layout, sizes: &Sizes) -> Self {
+    pub(super) fn between(before: &Layout, after: &Layout, sizes: &SizeEstimates) -> Self {
         let mut moved = Self::default();
         let bits = before.partition_bits().max(after.partition_bits());
         let row = |layout: &Layout, n: u8, partition: u32| -> BTreeSet<Uid> {
@@ -145,9 +156,9 @@ impl Moved {
                     *arriving.entry(*uid).or_default() += 1;
                 }
             }
-            let ring = sizes.rings.get(id).copied().unwrap_or(0);
+            let ring = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (uid, copies) in arriving {
-                *moved.bytes.entry(uid).or_default() += part(ring, copies, bits);
+                *moved.bytes.entry(uid).or_default() += partition_share(ring, copies, bits);
                 // Keyspaces with the same N share a placement table, so count each table's copies
                 // only once.
                 *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
@@ -158,21 +169,21 @@ impl Moved {
 }
 
 /// Checks that the data each node receives fits into 90% of its free disk space.
-pub(super) fn check_room(
+pub(super) fn check_disk_space(
     cluster: &Cluster,
     child: &Layout,
-    moved: &Moved,
-    sizes: &Sizes,
+    moved: &DataMovement,
+    sizes: &SizeEstimates,
 ) -> Result<(), Failure> {
     for (uid, bytes) in &moved.bytes {
         let Some((total, used)) = sizes.disks.get(uid) else { continue };
-        let (free, comes) = (total - used, sizes.on_disk(*bytes));
-        if *total > 0 && comes > free / 10 * 9 {
+        let (free, incoming) = (total - used, sizes.disk_bytes_for(*bytes));
+        if *total > 0 && incoming > free / 10 * 9 {
             let name = child.member(*uid).map(|member| member.name.clone());
             let name = name.unwrap_or_else(|| cluster.name_of(*uid));
-            let (free, comes) = (free >> 20, comes >> 20);
-            let why = format!("{name} would receive {comes} MiB, but has only {free} MiB free");
-            return Err(errors::plan_refused(why, "add more nodes or use larger disks"));
+            let (free, incoming) = (free >> 20, incoming >> 20);
+            let why = format!("{name} would receive {incoming} MiB, but has only {free} MiB free");
+            return Err(errors::plan_rejected(why, "add more nodes or use larger disks"));
         }
     }
     Ok(())
@@ -186,28 +197,31 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn told(layout: &Layout, bytes: u64) -> Vec<(Uid, NodeSizes)> {
-        let keyspace = KeyspaceId::of("default").0;
+    fn size_reports(layout: &Layout, bytes: u64) -> Vec<(Uid, NodeSizes)> {
+        let keyspace = KeyspaceId::from_name("default").0;
         let sizes = NodeSizes { keyspaces: vec![KeyspaceSize { keyspace, bytes }] };
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
     }
 
     /// Adding a fourth node to three full replicas gives it a quarter of the copies.
     #[test]
-    fn what_moves_is_counted_in_bytes_of_records() {
+    fn moved_data_is_estimated_in_record_bytes() {
         let before = layout(&[1, 1, 1], 1);
         let fourth = members(&[1; 4], 1, 0);
         let fourth = fourth.into_iter().find(|member| before.member(member.uid).is_none()).unwrap();
-        let after = before.changed(&[Change::Add(fourth.clone())], Vec::new(), None).unwrap();
-        let sizes = Sizes { rings: rings(&before, &told(&before, 4 * MIB)), ..Sizes::default() };
+        let after = before.with_changes(&[Change::Add(fourth.clone())], Vec::new(), None).unwrap();
+        let sizes = SizeEstimates {
+            keyspace_bytes: estimate_keyspace_bytes(&before, &size_reports(&before, 4 * MIB)),
+            ..SizeEstimates::default()
+        };
         let held = sizes.held_by(before.members()[0].uid, &before);
         assert_eq!(held, 4 * MIB);
-        let moved = Moved::between(&before, &after, &sizes);
+        let moved = DataMovement::between(&before, &after, &sizes);
         assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
         assert_eq!(moved.bytes[&fourth.uid], sizes.held_by(fourth.uid, &after));
         assert!(moved.bytes[&fourth.uid].abs_diff(3 * MIB) < MIB / 10, "{moved:?}");
         // The estimate is the same if one node does not report.
-        let some = rings(&before, &told(&before, 4 * MIB)[1..]);
-        assert_eq!(some, sizes.rings);
+        let some = estimate_keyspace_bytes(&before, &size_reports(&before, 4 * MIB)[1..]);
+        assert_eq!(some, sizes.keyspace_bytes);
     }
 }

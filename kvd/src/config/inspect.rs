@@ -1,6 +1,6 @@
 //! `kvd config`: validates or prints the effective configuration and the source of each setting.
 
-use super::{Cli, Config, ConfigCommand, File, Flags};
+use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
@@ -24,7 +24,7 @@ pub fn run(what: ConfigCommand) -> anyhow::Result<()> {
             let matches = proto::env::matches::<Cli>();
             let matches = matches.subcommand().and_then(|(_, config)| config.subcommand());
             let (_, matches) = matches.context("missing config subcommand")?;
-            print!("{}", shown(matches, path.as_deref()));
+            print!("{}", render(matches, path.as_deref()));
             Ok(())
         }
     }
@@ -39,15 +39,15 @@ fn check(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Renders the configuration as TOML, with the source of each setting in a trailing comment.
-fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
+fn render(matches: &ArgMatches, file: Option<&Path>) -> String {
     let mut text = String::new();
-    let there = file.and_then(|path| std::fs::read_to_string(path).ok());
-    let there: toml::Table = there.and_then(|text| text.parse().ok()).unwrap_or_default();
-    let less = File::default().within(platform::memory_limit_bytes());
-    let less = |key: &str| match key {
-        "cache_mib" => less.cache_mib,
-        "client_mib" => less.client_mib,
-        "write_buffer_mib" => less.write_buffer_mib,
+    let contents = file.and_then(|path| std::fs::read_to_string(path).ok());
+    let contents: toml::Table = contents.and_then(|text| text.parse().ok()).unwrap_or_default();
+    let reduced = ConfigFile::default().with_memory_limit(platform::memory_limit_bytes());
+    let reduced = |key: &str| match key {
+        "cache_mib" => reduced.cache_mib,
+        "client_mib" => reduced.client_mib,
+        "write_buffer_mib" => reduced.write_buffer_mib,
         _ => None,
     };
     let flags = Flags::augment_args(Command::new("kvd"));
@@ -58,7 +58,7 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
         }
         let given = matches.get_raw(key).and_then(|mut words| words.next());
         let given = given.map(|word| word.to_string_lossy().into_owned());
-        let (line, origin) = match (given, matches.value_source(key), there.get(key)) {
+        let (line, origin) = match (given, matches.value_source(key), contents.get(key)) {
             (Some(word), source, _) => {
                 let origin = match source {
                     Some(ValueSource::EnvVariable) => {
@@ -66,17 +66,17 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
                     }
                     _ => format!("--{}", key.replace('_', "-")),
                 };
-                (line(key, &word), origin)
+                (toml_line(key, &word), origin)
             }
             (None, _, Some(value)) => {
                 let path = file.map(|path| path.display().to_string());
                 (format!("{key} = {value}"), path.unwrap_or_default())
             }
-            (None, _, None) if let Some(mib) = less(key) => {
+            (None, _, None) if let Some(mib) = reduced(key) => {
                 (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
             }
-            (None, _, None) => match default(arg) {
-                Some(word) => (line(key, &word), "default".to_owned()),
+            (None, _, None) => match default_from_help(arg) {
+                Some(word) => (toml_line(key, &word), "default".to_owned()),
                 None => continue,
             },
         };
@@ -86,16 +86,16 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
 }
 
 /// Extracts the default value of a flag from its help text.
-fn default(arg: &clap::Arg) -> Option<String> {
+fn default_from_help(arg: &clap::Arg) -> Option<String> {
     let help = arg.get_help()?.to_string();
-    let (_, said) = help.rsplit_once("Default: ")?;
-    Some(said.trim().trim_end_matches('.').to_owned())
+    let (_, value) = help.rsplit_once("Default: ")?;
+    Some(value.trim().trim_end_matches('.').to_owned())
 }
 
 /// Formats one TOML line, quoting the value unless the key accepts it unquoted.
-fn line(key: &str, word: &str) -> String {
+fn toml_line(key: &str, word: &str) -> String {
     let bare = format!("{key} = {word}");
-    match toml::from_str::<File>(&bare).is_ok() {
+    match toml::from_str::<ConfigFile>(&bare).is_ok() {
         true => bare,
         false => format!("{key} = {}", toml::Value::String(word.to_owned())),
     }
@@ -107,22 +107,22 @@ mod tests {
     use clap::FromArgMatches;
 
     #[test]
-    fn what_is_shown_is_a_file_that_leads_to_the_same() {
+    fn printed_configuration_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let (one, other) = (dir.path().join("kvd.toml"), dir.path().join("shown.toml"));
         std::fs::write(&one, "listen = \"127.0.0.1:9000\"\ncache_mib = 7\ngc_after = \"1d\"\n")
             .unwrap();
-        let of = |words: &[&str]| {
+        let resolve = |words: &[&str]| {
             let command = Flags::augment_args(Command::new("kvd"));
             let matches = command.try_get_matches_from(words).unwrap();
             (Config::resolve(Flags::from_arg_matches(&matches).unwrap()).unwrap(), matches)
         };
         let words =
             ["kvd", "--config", one.to_str().unwrap(), "--cache-mib", "8", "--data-dir", "a \"b\""];
-        let (wanted, matches) = of(&words);
-        let text = shown(&matches, Some(&one));
+        let (expected, matches) = resolve(&words);
+        let text = render(&matches, Some(&one));
         std::fs::write(&other, &text).unwrap();
-        assert_eq!(of(&["kvd", "--config", other.to_str().unwrap()]).0, wanted, "{text}");
+        assert_eq!(resolve(&["kvd", "--config", other.to_str().unwrap()]).0, expected, "{text}");
         let origin = |key: &str| {
             let line = text.lines().find(|line| line.starts_with(&format!("{key} = ")));
             line.unwrap().rsplit_once(" # ").unwrap().1.to_owned()

@@ -1,11 +1,11 @@
 //! Helpers that wait for the results of store operations, and fail if a result never arrives.
 
-use crate::model::{Failure, wrong};
+use crate::model::{Failure, fail};
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::version::object::Object;
-use kvd_storage::{Answer, Compaction, Store, StoreError};
+use kvd_storage::{CompactionProgress, Completion, Store, StoreError};
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,7 +16,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 /// The time after which a missing result means that the store is stuck.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Unpark(Thread);
 
@@ -33,25 +33,25 @@ fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
     loop {
         match work.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(done) => return Some(done),
-            Poll::Pending if started.elapsed() > PATIENCE => return None,
-            Poll::Pending => thread::park_timeout(PATIENCE),
+            Poll::Pending if started.elapsed() > TIMEOUT => return None,
+            Poll::Pending => thread::park_timeout(TIMEOUT),
         }
     }
 }
 
 /// Waits for the result of a store operation. Fails if the store drops the request or never
 /// responds.
-pub(crate) fn wait<T>(answer: Answer<T>) -> Result<Result<T, StoreError>, Failure> {
-    match block_on(answer) {
-        Some(Ok(answer)) => Ok(answer),
-        Some(Err(_)) => wrong("the store dropped a request without responding"),
-        None => wrong("timed out waiting for the store to respond"),
+pub(crate) fn wait<T>(result: Completion<T>) -> Result<Result<T, StoreError>, Failure> {
+    match block_on(result) {
+        Some(Ok(result)) => Ok(result),
+        Some(Err(_)) => fail("the store dropped a request without responding"),
+        None => fail("timed out waiting for the store to respond"),
     }
 }
 
 /// Waits for a compaction to end and returns its final progress, or `None` if the store stopped
 /// first.
-pub(crate) fn compacted(store: &Store) -> Option<Compaction> {
+pub(crate) fn wait_for_compaction(store: &Store) -> Option<CompactionProgress> {
     let (mut compaction, mut stopped) = (store.compaction(), store.stopped());
     let over = async {
         let (mut ended, mut broken) = (
@@ -69,20 +69,25 @@ pub(crate) fn compacted(store: &Store) -> Option<Compaction> {
     block_on(over).expect("timed out waiting for the compaction to end")
 }
 
-pub(crate) const FACTS: [&str; 3] = ["cluster", "layout", "colour"];
+pub(crate) const METADATA_NAMES: [&str; 3] = ["cluster", "layout", "colour"];
 
 /// Checks that a stopped store reports a reason and rejects all operations.
-pub(crate) fn refuses_everything(store: &Store, key: &Key) -> Result<(), Failure> {
+pub(crate) fn check_rejects_all_operations(store: &Store, key: &Key) -> Result<(), Failure> {
     let why = store.stopped().borrow().clone();
     if why.is_none_or(|why| why.is_empty()) {
-        return wrong("the stopped store did not report a reason");
+        return fail("the stopped store did not report a reason");
     }
-    let refused = |error: Option<StoreError>| matches!(error, Some(StoreError::Stopped(_)));
+    let is_rejected = |error: Option<StoreError>| matches!(error, Some(StoreError::Stopped(_)));
     let written = wait(store.merge(key.clone(), Object::default()))?;
-    let fact = wait(store.put_fact(FACTS[0], vec![1]))?;
-    let all = [store.read(key).err(), store.fact(FACTS[0]).err(), written.err(), fact.err()];
-    if !all.into_iter().all(refused) || store.close().is_some() {
-        return wrong("the stopped store accepted an operation");
+    let fact = wait(store.put_node_metadata(METADATA_NAMES[0], vec![1]))?;
+    let all = [
+        store.read(key).err(),
+        store.node_metadata(METADATA_NAMES[0]).err(),
+        written.err(),
+        fact.err(),
+    ];
+    if !all.into_iter().all(is_rejected) || store.close().is_some() {
+        return fail("the stopped store accepted an operation");
     }
     Ok(())
 }
@@ -90,20 +95,20 @@ pub(crate) fn refuses_everything(store: &Store, key: &Key) -> Result<(), Failure
 /// Scans both keyspaces page by page, and returns every key with its copy.
 pub(crate) fn scan_all(store: &Store, limit: usize) -> Result<BTreeMap<Key, Object>, Failure> {
     let mut found = BTreeMap::new();
-    for keyspace in ["default", "other"].map(KeyspaceId::of) {
+    for keyspace in ["default", "other"].map(KeyspaceId::from_name) {
         let mut from = (Token(0), Bytes::new());
         loop {
             let page = store.scan(keyspace, &from, Token(u128::MAX), b"", limit);
-            let page = page.map_err(|error| Failure::Wrong(error.to_string()))?;
+            let page = page.map_err(|error| Failure::Incorrect(error.to_string()))?;
             for (key, object) in page.entries {
                 let key = Key::new(keyspace, key).unwrap();
                 if found.insert(key.clone(), object).is_some() {
-                    return wrong(format!("the scan returned {key:?} twice"));
+                    return fail(format!("the scan returned {key:?} twice"));
                 }
             }
             match page.through {
-                Some(place) if place > from => from = place,
-                Some(_) => return wrong("the scan made no progress"),
+                Some(position) if position > from => from = position,
+                Some(_) => return fail("the scan made no progress"),
                 None => break,
             }
         }

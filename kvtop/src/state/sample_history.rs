@@ -16,12 +16,12 @@ const BYTES_MAX: usize = 32 << 20;
 
 /// In clusters with more nodes than this, per-peer liveness states are not kept, because they make
 /// up almost all of a sample.
-const OPINIONS_NODES_MAX: usize = 100;
+const LIVENESS_NODES_MAX: usize = 100;
 
 /// Samples in chronological order. They are stored in protobuf encoding, which takes about 10% of
 /// their decoded size.
 #[derive(Clone, Debug, Default)]
-pub struct Past {
+pub struct SampleHistory {
     samples: VecDeque<Sample>,
     bytes: usize,
 }
@@ -32,70 +32,70 @@ struct Sample {
     view: Vec<u8>,
 }
 
-impl Past {
+impl SampleHistory {
     /// Stores a sample received at `now`.
-    pub fn take(&mut self, view: &mut ClusterView, now: Millis) {
+    pub fn record(&mut self, view: &mut ClusterView, now: Millis) {
         if self.samples.back().is_some_and(|last| last.at >= now) {
             return; // The clock went backward, or two samples arrived at the same time.
         }
-        let view = packed(view);
+        let view = encode_sample(view);
         self.bytes += view.len();
         self.samples.push_back(Sample { at: now, view });
-        self.thin(now);
+        self.downsample(now);
         let too_old = |sample: &Sample| sample.at + HISTORY_SPAN < now;
         while self.samples.front().is_some_and(too_old) || self.bytes > BYTES_MAX {
-            self.drop_at(0);
+            self.remove_at(0);
         }
     }
 
     /// Drops the sample that just left the full-resolution window if its step already has one.
-    fn thin(&mut self, now: Millis) {
+    fn downsample(&mut self, now: Millis) {
         let fine = self.samples.partition_point(|sample| sample.at + FINE_SPAN < now);
         if let [Some(before), Some(old)] = [2, 1].map(|back| fine.checked_sub(back))
             && self.samples[before].at / STEP == self.samples[old].at / STEP
         {
-            self.drop_at(old);
+            self.remove_at(old);
         }
     }
 
-    fn drop_at(&mut self, place: usize) {
-        self.bytes -= self.samples.remove(place).map_or(0, |sample| sample.view.len());
+    fn remove_at(&mut self, index: usize) {
+        self.bytes -= self.samples.remove(index).map_or(0, |sample| sample.view.len());
     }
 
     /// Returns the time of the last sample at or before `then`, or of the first sample if there is
     /// none.
-    pub fn moment(&self, then: Millis) -> Option<Millis> {
-        let place = self.samples.partition_point(|sample| sample.at <= then);
-        self.samples.get(place.saturating_sub(1)).map(|sample| sample.at)
+    pub fn sample_time_at(&self, then: Millis) -> Option<Millis> {
+        let index = self.samples.partition_point(|sample| sample.at <= then);
+        self.samples.get(index.saturating_sub(1)).map(|sample| sample.at)
     }
 
     /// Reconstructs the cluster state at `moment`. Histories, the log and the layout are copied
     /// from the current state `now`.
-    pub fn cluster(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
-        let place = self.samples.partition_point(|sample| sample.at < moment);
-        let view = |place: usize| {
-            let sample = self.samples.get(place)?;
+    pub fn cluster_at(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
+        let index = self.samples.partition_point(|sample| sample.at < moment);
+        let view = |index: usize| {
+            let sample = self.samples.get(index)?;
             Some((ClusterView::decode(&sample.view[..]).ok()?, sample.at))
         };
-        let (then, at) = view(place)?;
+        let (then, at) = view(index)?;
         // Rates are computed from differences, so the previous sample is needed too.
-        let mut cluster = match place.checked_sub(1).and_then(view) {
+        let mut cluster = match index.checked_sub(1).and_then(view) {
             Some((before, before_at)) => {
                 let mut cluster = Cluster::new(before, before_at);
-                cluster.sample(then, at, at.saturating_sub(before_at));
+                cluster.apply_sample(then, at, at.saturating_sub(before_at));
                 cluster
             }
             None => Cluster::new(then, at),
         };
-        cluster.remember(now);
+        cluster.copy_history_from(now);
         Some(cluster)
     }
 }
 
 /// Encodes a sample. In large clusters, the liveness states are removed for encoding and then
 /// restored in `view`.
-fn packed(view: &mut ClusterView) -> Vec<u8> {
-    if view.nodes.len() <= OPINIONS_NODES_MAX {
+fn encode_sample(view: &mut ClusterView) -> Vec<u8> {
+    if view.nodes.len() <= LIVENESS_NODES_MAX {
         return view.encode_to_vec();
     }
     let opinions = |node: &mut NodeView| {
@@ -115,10 +115,10 @@ fn packed(view: &mut ClusterView) -> Vec<u8> {
 
 impl Cluster {
     /// Copies the data that individual samples do not contain from the current state.
-    fn remember(&mut self, now: &Self) {
+    fn copy_history_from(&mut self, now: &Self) {
         self.history.clone_from(&now.history);
         self.lags.clone_from(&now.lags);
-        self.courses.clone_from(&now.courses);
+        self.node_series.clone_from(&now.node_series);
         self.log = now.log.until(self.view.observed_at_ms);
         self.details.ring.clone_from(&now.details.ring);
     }
@@ -149,36 +149,40 @@ mod tests {
     }
 
     #[test]
-    fn half_an_hour_can_be_seen_again_with_its_rates_and_events() {
-        let (mut past, mut now) = (Past::default(), Cluster::new(view(0), 0));
+    fn past_state_is_restored_with_rates_and_events() {
+        let (mut past, mut now) = (SampleHistory::default(), Cluster::new(view(0), 0));
         for second in 0..4_000 {
-            past.take(&mut view(second), second * 1_000);
-            now.sample(view(second), second * 1_000, 1_000);
+            past.record(&mut view(second), second * 1_000);
+            now.apply_sample(view(second), second * 1_000, 1_000);
         }
         assert!(past.samples.len() < 480, "{}", past.samples.len());
         assert_eq!(past.bytes, past.samples.iter().map(|it| it.view.len()).sum::<usize>());
-        assert_eq!(past.moment(3_900_500), Some(3_900_000));
-        assert_eq!(past.moment(0), past.samples.front().map(|it| it.at), "the time is clamped to the oldest sample");
+        assert_eq!(past.sample_time_at(3_900_500), Some(3_900_000));
+        assert_eq!(
+            past.sample_time_at(0),
+            past.samples.front().map(|it| it.at),
+            "the time is clamped to the oldest sample"
+        );
         for second in [3_900_u64, 3_000] {
-            let moment = past.moment(second * 1_000).unwrap();
-            let then = past.cluster(moment, &now).unwrap();
+            let moment = past.sample_time_at(second * 1_000).unwrap();
+            let then = past.cluster_at(moment, &now).unwrap();
             assert_eq!(then.view.observed_at_ms, moment);
             let gets = then.nodes[0].load.as_ref().unwrap().rates.gets;
             assert!((gets - 7.0).abs() < 0.01, "{gets}");
-            assert_eq!(then.log.newest().next().unwrap().at_ms, moment);
+            assert_eq!(then.log.newest_first().next().unwrap().at_ms, moment);
         }
-        assert!(Past::default().moment(5).is_none());
+        assert!(SampleHistory::default().sample_time_at(5).is_none());
     }
     #[test]
-    fn a_large_cluster_is_kept_without_opinions_and_has_them_still() {
+    fn liveness_states_are_omitted_only_from_stored_large_samples() {
         let mut view = view(1);
         view.nodes[0].seen_by = vec![SeenBy::default(); 3];
-        view.nodes.resize(OPINIONS_NODES_MAX + 1, view.nodes[0].clone());
-        let (before, mut past) = (view.clone(), Past::default());
-        past.take(&mut view, 1_000);
+        view.nodes.resize(LIVENESS_NODES_MAX + 1, view.nodes[0].clone());
+        let (before, mut past) = (view.clone(), SampleHistory::default());
+        past.record(&mut view, 1_000);
         assert_eq!(view, before);
-        let then = past.cluster(1_000, &Cluster::new(view, 1_000)).unwrap();
-        assert_eq!(then.nodes.len(), OPINIONS_NODES_MAX + 1);
-        assert!(then.nodes.iter().all(|node| node.seen.seen_by.is_empty()));
+        let then = past.cluster_at(1_000, &Cluster::new(view, 1_000)).unwrap();
+        assert_eq!(then.nodes.len(), LIVENESS_NODES_MAX + 1);
+        assert!(then.nodes.iter().all(|node| node.view.seen_by.is_empty()));
     }
 }

@@ -5,9 +5,9 @@
 //! to stay small: they omit old entries that cover only superseded writes, and the coordinator of
 //! the next write recovers those from the replicas.
 
-use super::counter::{Position, Window};
-use super::view::{Parts, SiblingPart};
-use super::{Object, WriteRefused};
+use super::counter::{ExpiryWindow, ShardPosition};
+use super::view::{CounterParts, SiblingPart};
+use super::{Object, WriteRejection};
 use crate::small_map::{SmallMap, SmallSet};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
@@ -24,23 +24,23 @@ pub const CONTEXT_PARTS_MAX: usize = 10;
 
 /// The decoded contents of a causal context: the writes that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Seen {
+pub struct CausalContext {
     /// The writes that were seen.
     pub clock: Clock,
     /// The increments that were seen, if the key was a counter.
-    pub counter: Option<SeenCounter>,
+    pub counter: Option<CounterContext>,
 }
 
 /// The increments of a counter that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct SeenCounter {
+pub struct CounterContext {
     /// The retirement stage of the copy that was read.
     pub stage: u32,
     /// The low 64 bits of the sum. A context also serves as an ETag, and a partial reset changes the sum
     /// without changing any position.
     pub sum: u64,
     /// The positions of the most recently updated shards.
-    pub positions: Vec<(Actor, Position)>,
+    pub positions: Vec<(Actor, ShardPosition)>,
     /// A fingerprint of all older parts, if there are too many to list.
     pub older: Option<OlderParts>,
 }
@@ -56,7 +56,7 @@ pub struct OlderParts {
 
 /// Selects which values the context of a read covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Scope {
+pub enum ContextScope {
     /// Covers the values that are visible at this time. A value that has expired in this copy is
     /// not covered, because a touch may have extended it in another.
     VisibleAt(u64),
@@ -64,13 +64,13 @@ pub enum Scope {
     Everything,
 }
 
-impl From<Clock> for Seen {
+impl From<Clock> for CausalContext {
     fn from(clock: Clock) -> Self {
         Self { clock, counter: None }
     }
 }
 
-impl Seen {
+impl CausalContext {
     /// Returns whether the context covers nothing.
     pub fn is_empty(&self) -> bool {
         self.clock.is_empty() && self.counter.is_none()
@@ -85,12 +85,12 @@ impl Seen {
 
 impl Object {
     /// Returns the causal context for a read.
-    pub fn context(&self, scope: Scope) -> Seen {
+    pub fn context(&self, scope: ContextScope) -> CausalContext {
         let (hidden, parts) = match scope {
-            Scope::VisibleAt(now_ms) => {
+            ContextScope::VisibleAt(now_ms) => {
                 (self.expired_siblings(now_ms), self.live_parts(now_ms).unwrap_or_default())
             }
-            Scope::Everything => (Vec::new(), self.all_parts()),
+            ContextScope::Everything => (Vec::new(), self.all_parts()),
         };
         let hidden: BTreeSet<Dot> = hidden.into_iter().collect();
         if parts.is_empty() {
@@ -100,16 +100,16 @@ impl Object {
         let plain = self.siblings.iter().filter(|(dot, record)| {
             record.value.is_some() && !hidden.contains(dot) && !self.metadata.is_adopted(**dot)
         });
-        seen.clock.join(&Clock::of_dots(plain.map(|(dot, _)| *dot)));
+        seen.clock.merge(&Clock::from_dots(plain.map(|(dot, _)| *dot)));
         seen
     }
 
     /// Returns the context for the response to the put or delete `dot`, whose own context was
     /// `before`. It covers that write and everything that is already superseded, but no concurrent
     /// value.
-    pub fn context_after(&self, dot: Dot, before: &Clock) -> Seen {
-        if self.newest().is_some() {
-            return Clock::of_dots([dot]).into();
+    pub fn context_after(&self, dot: Dot, before: &Clock) -> CausalContext {
+        if self.ranked_write().is_some() {
+            return Clock::from_dots([dot]).into();
         }
         let concurrent = self.siblings.iter().filter(|(other, record)| {
             record.value.is_some() && **other != dot && !before.covers(**other)
@@ -138,7 +138,7 @@ impl Object {
     }
 
     /// Returns a context that covers these parts of the counter and nothing else.
-    pub(super) fn counter_context(&self, parts: &Parts) -> Seen {
+    pub(super) fn counter_context(&self, parts: &CounterParts) -> CausalContext {
         let mut dots: Vec<Dot> = parts.dots().collect();
         dots.sort_by_key(|dot| Reverse(dot.counter));
         let through = dots.get(CONTEXT_PARTS_MAX).map(|dot| dot.counter);
@@ -147,27 +147,27 @@ impl Object {
         let mut positions: Vec<_> = shards.map(|part| (part.actor, part.latest)).collect();
         // The marked parts may have been folded by the time the context is used.
         positions.extend(self.pending_fold().map(|fold| (fold.actor, fold.latest)));
-        let counter = SeenCounter {
+        let counter = CounterContext {
             stage: self.retirement_stage(),
             sum: parts.sum() as u64,
             positions,
             older: through.map(|through| self.older_parts(through)),
         };
         let siblings = parts.siblings.iter().map(|part| part.dot);
-        let clock = Clock::of_dots(siblings.filter(|dot| is_listed(dot.counter)));
-        Seen { clock, counter: Some(counter) }
+        let clock = Clock::from_dots(siblings.filter(|dot| is_listed(dot.counter)));
+        CausalContext { clock, counter: Some(counter) }
     }
 
     /// Returns the parts of all windows, including those that ended before the current one was
     /// opened.
-    fn all_parts(&self) -> Parts {
-        let Some(counter) = self.metadata.counter() else { return Parts::default() };
+    fn all_parts(&self) -> CounterParts {
+        let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let siblings = counter.adopted.iter().map(|&dot| SiblingPart {
             dot,
             amount: 0,
-            window: Window::default(),
+            window: ExpiryWindow::default(),
         });
-        Parts { shards: counter.unreset_shards().collect(), siblings: siblings.collect() }
+        CounterParts { shards: counter.unreset_shards().collect(), siblings: siblings.collect() }
     }
 
     fn older_parts(&self, through: Counter) -> OlderParts {
@@ -188,9 +188,9 @@ impl Object {
     /// this copy.
     pub(super) fn supersede(
         &mut self,
-        seen: Option<&Seen>,
+        seen: Option<&CausalContext>,
         now_ms: u64,
-    ) -> Result<(), WriteRefused> {
+    ) -> Result<(), WriteRejection> {
         let marked_before = self.marked_parts();
         match seen {
             None => {
@@ -198,27 +198,31 @@ impl Object {
                 self.reset_through(Counter(u64::MAX));
             }
             Some(seen) => {
-                self.reset_seen(seen, now_ms)?;
+                self.reset_covered_parts(seen, now_ms)?;
                 self.siblings.retain(|dot, _| !seen.clock.covers(*dot));
-                self.clock.join(&seen.clock);
+                self.clock.merge(&seen.clock);
             }
         }
         self.prune_metadata();
         self.reset_fold(&marked_before)
     }
 
-    fn reset_seen(&mut self, seen: &Seen, now_ms: u64) -> Result<(), WriteRefused> {
+    fn reset_covered_parts(
+        &mut self,
+        seen: &CausalContext,
+        now_ms: u64,
+    ) -> Result<(), WriteRejection> {
         let predates_fold = self.metadata.counter().is_some_and(|counter| match &seen.counter {
             Some(theirs) => theirs.stage < counter.folded_stage,
-            None => !seen.clock.is_empty() && seen.clock.newest() <= counter.folded_siblings,
+            None => !seen.clock.is_empty() && seen.clock.max_counter() <= counter.folded_siblings,
         });
         if predates_fold && self.live_parts(now_ms).is_some() {
-            return Err(WriteRefused::StaleContext);
+            return Err(WriteRejection::StaleContext);
         }
-        let Some(SeenCounter { positions, older, .. }) = &seen.counter else { return Ok(()) };
+        let Some(CounterContext { positions, older, .. }) = &seen.counter else { return Ok(()) };
         if let Some(older) = older {
             if self.older_parts(older.through) != *older {
-                return Err(WriteRefused::StaleContext);
+                return Err(WriteRejection::StaleContext);
             }
             self.reset_through(older.through);
         }

@@ -1,0 +1,154 @@
+//! Wrappers around the request handlers in `client` that attach the request's trace to log events
+//! and log slow requests.
+
+use crate::api::client;
+use crate::api::daemon::Daemon;
+use bytes::Bytes;
+use kvd_net::errors::Failure;
+use kvd_net::listener::slow::{Participants, RequestSummary};
+use kvd_net::listener::trace::Trace;
+use proto::v1::{
+    AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
+    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
+};
+use tonic::Extensions;
+
+pub(in crate::api) async fn read(
+    daemon: &Daemon,
+    extensions: &Extensions,
+    request: GetRequest,
+) -> Result<GetReply, Failure> {
+    let summary = describe_request("get", &request.keyspace, &request.key);
+    let explain = request.explain;
+    let work = Box::pin(client::read(daemon, extensions, request));
+    let mut reply = instrument(daemon, trace(extensions), summary, work, read_participants).await?;
+    reply.replicas.retain(|_| explain);
+    Ok(reply)
+}
+
+pub(in crate::api) async fn store(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: PutRequest,
+) -> Result<WriteReply, Failure> {
+    let summary = describe_request("put", &request.keyspace, &request.key);
+    let explain = request.explain;
+    let (trace, work) = (trace(&extensions), client::store(daemon, extensions, request));
+    let mut reply = instrument(daemon, trace, summary, work, write_participants).await?;
+    reply.replicas.retain(|_| explain);
+    Ok(reply)
+}
+
+pub(in crate::api) async fn remove(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: DeleteRequest,
+) -> Result<WriteReply, Failure> {
+    let summary = describe_request("delete", &request.keyspace, &request.key);
+    let explain = request.explain;
+    let (trace, work) = (trace(&extensions), client::remove(daemon, extensions, request));
+    let mut reply = instrument(daemon, trace, summary, work, write_participants).await?;
+    reply.replicas.retain(|_| explain);
+    Ok(reply)
+}
+
+pub(in crate::api) async fn add(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: AddRequest,
+) -> Result<AddReply, Failure> {
+    let summary = describe_request("add", &request.keyspace, &request.key);
+    let (trace, work) = (trace(&extensions), client::add(daemon, extensions, request));
+    instrument(daemon, trace, summary, work, no_participants).await
+}
+
+pub(in crate::api) async fn touch(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: TouchRequest,
+) -> Result<WriteReply, Failure> {
+    let summary = describe_request("touch", &request.keyspace, &request.key);
+    let (trace, work) = (trace(&extensions), client::touch(daemon, extensions, request));
+    instrument(daemon, trace, summary, work, no_participants).await
+}
+
+pub(in crate::api) async fn list(
+    daemon: &Daemon,
+    extensions: &Extensions,
+    request: ScanRequest,
+) -> Result<ScanReply, Failure> {
+    let summary = describe_request("scan", &request.keyspace, &request.prefix);
+    instrument(
+        daemon,
+        trace(extensions),
+        summary,
+        Box::pin(client::list(daemon, extensions, request)),
+        no_participants,
+    )
+    .await
+}
+
+pub(in crate::api) async fn read_many(
+    daemon: &Daemon,
+    extensions: &Extensions,
+    request: GetManyRequest,
+) -> Result<GetManyReply, Failure> {
+    let summary = describe_request("batch of gets", &request.keyspace, &Bytes::new());
+    instrument(
+        daemon,
+        trace(extensions),
+        summary,
+        Box::pin(client::read_many(daemon, extensions, request)),
+        no_participants,
+    )
+    .await
+}
+
+pub(in crate::api) async fn store_many(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: PutManyRequest,
+) -> Result<PutManyReply, Failure> {
+    let keyspace = request.puts.first().map_or("", |put| &put.keyspace);
+    let summary = describe_request("batch of puts", keyspace, &Bytes::new());
+    let (trace, work) = (trace(&extensions), client::store_many(daemon, extensions, request));
+    instrument(daemon, trace, summary, work, no_participants).await
+}
+
+fn describe_request(verb: &'static str, keyspace: &str, key: &Bytes) -> RequestSummary {
+    RequestSummary { verb, keyspace: keyspace.to_owned(), key: key.clone() }
+}
+
+pub(in crate::api) fn trace(extensions: &Extensions) -> Option<Trace> {
+    extensions.get().copied()
+}
+
+/// Runs `work` within its trace, if it has one, and logs the request if it is slow. See
+/// [`kvd_net::listener::slow::SlowRequestLog::track`].
+pub(in crate::api) async fn instrument<T>(
+    daemon: &Daemon,
+    trace: Option<Trace>,
+    summary: RequestSummary,
+    work: impl Future<Output = Result<T, Failure>>,
+    parts: impl Fn(&T) -> Participants<'_>,
+) -> Result<T, Failure> {
+    let own_name = || daemon.node.name();
+    let work = daemon.node.admission.slow.track(summary, own_name, work, parts);
+    match trace {
+        None => work.await,
+        Some(trace) => trace.begin(Box::pin(work)).await, // boxed so that it does not enlarge the futures of untraced requests
+    }
+}
+
+fn read_participants(reply: &GetReply) -> Participants<'_> {
+    (&reply.replicas, &reply.coordinator)
+}
+
+fn write_participants(reply: &WriteReply) -> Participants<'_> {
+    (&reply.replicas, &reply.coordinator)
+}
+
+/// Returns an empty participant list, for replies that do not report their replicas.
+pub(in crate::api) fn no_participants<T>(_: &T) -> Participants<'_> {
+    (&[], "")
+}
