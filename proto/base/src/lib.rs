@@ -8,7 +8,7 @@ pub mod duration;
 pub mod token;
 pub mod ttl;
 
-/// The highest protocol level that this build supports. See `docs/upgrades.md`.
+/// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
 pub const PROTOCOL_LEVEL: u32 = 4;
 
 /// The maximum size of a key, in bytes.

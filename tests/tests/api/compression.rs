@@ -75,7 +75,7 @@ fn get(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
 }
 
 /// Returns the offset, codec and stored length of each copy of a value in `file`; see
-/// docs/storage-format.md. The database also contains the request ID of a large value, but not its
+/// docs/internals/storage-format.md. The database also contains the request ID of a large value, but not its
 /// length.
 fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
     let u32_at = |at: usize| {

@@ -92,7 +92,7 @@ fn docs_alerts_and_dashboard_match_the_exported_metrics() {
             if kind == "counter" { format!("{name}_total") } else { name.to_owned() }
         })
         .collect();
-    let documented = metric_names(&read("docs/metrics.md"));
+    let documented = metric_names(&read("docs/reference/metrics.md"));
     let only_with_tls = BTreeSet::from(["kvd_certificate_expiry_timestamp_seconds".to_owned()]);
     assert_eq!(documented, &there | &only_with_tls);
     for file in ["kvd/packaging/monitoring/alerts.yml", "kvd/packaging/monitoring/dashboard.json"] {

@@ -333,10 +333,10 @@ fn safe_to_stop_and_quorum_predictions_match_actual_behavior() {
 
 // === rolling restart ===
 
-/// Returns the rolling restart script from docs/operating.md.
+/// Returns the rolling restart script from docs/operations/rolling-restart.md.
 fn documented_restart() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let text = std::fs::read_to_string(root.join("docs/operating.md")).unwrap();
+    let text = std::fs::read_to_string(root.join("docs/operations/rolling-restart.md")).unwrap();
     let mut blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     blocks.find(|block| block.contains("systemctl restart kvd")).unwrap().to_owned()
 }

@@ -84,7 +84,7 @@ impl MixedCluster {
         eventually("the node to stop", || child.try_wait().unwrap())
     }
 
-    /// Restarts a node with another binary, following the steps in docs/operating.md.
+    /// Restarts a node with another binary, following the steps in docs/operations/upgrades.md.
     fn restart(&mut self, at: usize, kvd: &Path) {
         let name = self.nodes[at].name.clone();
         let safe = format!("safe-to-stop:{name}");

@@ -69,8 +69,8 @@ fn no_unfinished_code_markers_remain() {
 
 #[test]
 fn every_invariant_names_a_test_that_exists() {
-    let text = read("docs/architecture.md");
-    let invariants = items(section(&text, "## Invariants"));
+    let text = read("docs/internals/invariants.md");
+    let invariants = items(&text);
     assert!(invariants.len() > 5, "too few invariants found; the page may have moved");
     let mut wrong = Vec::new();
     for invariant in &invariants {
@@ -93,7 +93,7 @@ fn every_invariant_names_a_test_that_exists() {
 
 #[test]
 fn documented_limits_match_the_code() {
-    let text = read("docs/limits.md");
+    let text = read("docs/reference/limits.md") + &read("docs/internals/tuning-constants.md");
     let rows = text.lines().filter(|line| line.starts_with('|') && line.contains(".rs::"));
     let mut wrong = Vec::new();
     let mut compared = 0;
@@ -112,7 +112,9 @@ fn documented_limits_match_the_code() {
     }
     assert!(compared > 100, "too few limits found; the page may have moved");
     // The configuration table also lists the defaults of flags.
-    for row in read("docs/operating.md").lines().filter(|line| line.starts_with("| `--")) {
+    for row in
+        read("docs/reference/configuration.md").lines().filter(|line| line.starts_with("| `--"))
+    {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, flag, _, key, default, _] = cells[..] else { continue };
         let of_the_code = constant_values(&format!("config.rs::{}", key.trim_matches('`')));
@@ -130,18 +132,22 @@ fn documented_limits_match_the_code() {
 
 #[test]
 fn every_alert_is_documented() {
-    let (rules, manual) = (read("kvd/packaging/monitoring/alerts.yml"), read("docs/operating.md"));
+    let (rules, manual) =
+        (read("kvd/packaging/monitoring/alerts.yml"), read("docs/operations/monitoring.md"));
     let alarms = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let entries: Vec<&str> = manual.lines().filter(|line| line.starts_with("| `")).collect();
     let named = |alarm: &str| entries.iter().any(|entry| entry.contains(&format!("`{alarm}`")));
-    assert_none("is not in docs/operating.md", alarms.filter(|it| !named(it)).map(str::to_owned));
+    assert_none(
+        "alerts missing from monitoring.md",
+        alarms.filter(|it| !named(it)).map(str::to_owned),
+    );
 }
 
 #[test]
 fn commands_in_the_docs_are_run_or_at_least_parsed() {
     // These pages give command synopses in `text` blocks. `documented_commands.rs` checks their
     // examples, which have a prompt.
-    const SYNOPSIS_PAGES: [&str; 2] = ["docs/kvctl.md", "docs/kvtop.md"];
+    const SYNOPSIS_PAGES: [&str; 2] = ["docs/reference/kvctl", "docs/reference/kvtop"];
     const PROGRAMS: [&str; 5] = ["$ ", "cargo ", "kvctl ", "kvd ", "kvtop "];
     let mut wrong = Vec::new();
     for path in files("", "md") {
@@ -157,7 +163,7 @@ fn commands_in_the_docs_are_run_or_at_least_parsed() {
                     wrong.extend((!parsed.status.success()).then(|| format!("{path}: {error}")));
                     wrong.extend(lines.iter().flat_map(|line| missing_cargo_targets(&path, line)));
                 }
-                _ if SYNOPSIS_PAGES.contains(&path.as_str()) => {}
+                _ if SYNOPSIS_PAGES.iter().any(|prefix| path.starts_with(prefix)) => {}
                 _ => wrong.extend(lines.iter().find(is_command).map(|it| format!("{path}: {it}"))),
             }
         }
@@ -198,20 +204,17 @@ fn documented_kvd_flags_match_the_help() {
             words.collect::<Vec<_>>()
         })
         .collect();
-    let text = read("docs/operating.md");
+    let text = read("docs/reference/configuration.md");
     let named: BTreeSet<String> =
         code_spans(&text).into_iter().flat_map(kvd_flags).map(str::to_owned).collect();
-    assert_none(
-        "is in docs/operating.md, and kvd has no such flag",
-        named.difference(&help).cloned(),
-    );
+    assert_none("documented flags that kvd does not have", named.difference(&help).cloned());
     let own = ["--help", "--version"];
     assert_none(
-        "is a flag of kvd that docs/operating.md does not name",
+        "kvd flags missing from configuration.md",
         help.difference(&named).filter(|name| !own.contains(&name.as_str())).cloned(),
     );
     let port = proto::DEFAULT_PORT.to_string();
-    assert!(text.contains(&port), "docs/operating.md does not name port {port}");
+    assert!(text.contains(&port), "docs/reference/configuration.md does not name port {port}");
 }
 
 /// Returns the locations of any of `words` in code, excluding comments and tests.
@@ -228,13 +231,6 @@ fn find_words(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
 }
 
 // === the docs ===
-
-/// Returns the text from a heading to the next heading of the same level.
-fn section<'a>(text: &'a str, heading: &str) -> &'a str {
-    let start = text.find(&format!("{heading}\n")).unwrap_or_else(|| panic!("no {heading:?}"));
-    let body = &text[start + heading.len()..];
-    body.find("\n## ").map_or(body, |end| &body[..end])
-}
 
 /// Returns the items of a Markdown list, each joined into one line.
 fn items(text: &str) -> Vec<String> {

@@ -93,10 +93,6 @@ fn shell(dir: &Path, port: &str, command: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The pages whose commands are run, each against its own `kvd dev --nodes 3` cluster.
-const EXECUTED_PAGES: [&str; 5] =
-    ["README.md", "docs/applications.md", "docs/backups.md", "docs/operating.md", "docs/tour.md"];
-
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
@@ -110,9 +106,24 @@ fn readme_commands_print_the_documented_output() {
     run_page("README.md");
 }
 
+#[test(needs(CURL), long)]
+fn guide_commands_print_the_documented_output() {
+    run_pages(|path| path.starts_with(GUIDES));
+}
+
 #[test(needs(CURL))]
-fn application_guide_commands_print_the_documented_output() {
-    run_page("docs/applications.md");
+fn commands_on_all_other_pages_print_the_documented_output() {
+    run_pages(|path| !path.starts_with(GUIDES));
+}
+
+const GUIDES: &str = "docs/guides/";
+
+/// Runs each selected page that has commands against its own `kvd dev --nodes 3` cluster.
+fn run_pages(is_selected: impl Fn(&str) -> bool) {
+    let mut pages = tests::sources::files("docs", "md");
+    pages.retain(|path| is_selected(path) && !readme::steps(&page(path)).is_empty());
+    assert!(pages.len() > 1, "too few pages with commands: {pages:?}");
+    pages.iter().for_each(|path| run_page(path));
 }
 
 /// Returns a program's expected output, which is given in a comment after each print call:
@@ -140,9 +151,9 @@ fn go_example_prints_the_documented_output() {
     run_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
 }
 
-/// Runs the HTTP clients in docs/applications.md that are written in one language.
+/// Runs the HTTP clients in the guides that are written in one language.
 fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&str, &str)) {
-    let text = page("docs/applications.md");
+    let text = page("docs/guides/retries.md") + &page("docs/guides/examples.md");
     let dir = tempfile::tempdir().unwrap();
     let port = base_port();
     let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
@@ -172,7 +183,9 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
             let expected = expected_output(&program, print, comment);
             assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
             ran += 1;
-            match node_to_die.filter(|_| program.contains(&"from kvd import ask, change, read")) {
+            match node_to_die
+                .filter(|_| program.iter().any(|line| line.starts_with("from kvd import")))
+            {
                 Some(node) => {
                     _ = shell(dir.path(), &port, &format!("kill -9 $(cat .kvd-dev/{node}/LOCK)"))
                 }
@@ -181,31 +194,6 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
         }
     }
     assert!(ran > 0, "the page has no {language} program");
-}
-
-#[test]
-fn tour_commands_print_the_documented_output() {
-    run_page("docs/tour.md");
-}
-
-#[test]
-fn operations_commands_print_the_documented_output() {
-    run_page("docs/operating.md");
-}
-
-#[test]
-fn backup_commands_print_the_documented_output() {
-    run_page("docs/backups.md");
-}
-
-#[test]
-fn every_page_with_console_blocks_is_tested() {
-    let docs = fs::read_dir(root().join("docs")).unwrap();
-    let docs = docs.map(|entry| format!("docs/{}", entry.unwrap().file_name().display()));
-    let mut pages: Vec<String> = docs.chain(["README.md".to_owned()]).collect();
-    pages.retain(|path| path.ends_with(".md") && !readme::steps(&page(path)).is_empty());
-    pages.sort();
-    assert_eq!(pages, EXECUTED_PAGES);
 }
 
 /// Runs the commands of a page in order, and checks their output.
@@ -256,7 +244,7 @@ fn run_page(path: &str) {
 #[test(needs(PYTHON_GRPC))]
 fn grpc_example_prints_the_documented_output() {
     let python = python();
-    let text = page("docs/applications.md");
+    let text = page("docs/guides/grpc.md");
     let blocks = readme::blocks(&text);
     let is_it = |(language, program): &&(&str, Vec<&str>)| {
         *language == "python" && program[0].contains("grpc")

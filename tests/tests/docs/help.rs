@@ -247,7 +247,13 @@ fn collect_examples(words: &[String], all: &mut Vec<String>) {
             None => all.push(line.trim().to_owned()),
         }
     }
-    for line in part("Commands:").iter().filter(|line| !line.starts_with("   ")) {
+    let mut commands = part("Commands:");
+    if words.is_empty() {
+        // The top-level help lists its commands under topic headings.
+        let lines = help.lines().take_while(|line| *line != "Global options:");
+        commands = lines.filter(|line| line.starts_with("  ")).map(str::to_owned).collect();
+    }
+    for line in commands.iter().filter(|line| !line.starts_with("   ")) {
         let name = line.split_whitespace().next().unwrap();
         if name != "help" {
             collect_examples(&[words, &[name.to_owned()]].concat(), all);

@@ -1,4 +1,4 @@
-//! The Prometheus metrics endpoint. `docs/metrics.md` describes each metric.
+//! The Prometheus metrics endpoint. `docs/reference/metrics.md` describes each metric.
 
 use crate::api::daemon::Daemon;
 use crate::health;

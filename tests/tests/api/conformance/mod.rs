@@ -1,4 +1,4 @@
-//! Checks a real five-node cluster against docs/semantics.md.
+//! Checks a real five-node cluster against docs/reference/semantics.md.
 //!
 //! - `sequential` compares whole responses with a reference model, one request at a time.
 //! - `faults` runs concurrent clients while nodes pause, lose links and restart, and checks their

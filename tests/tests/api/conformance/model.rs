@@ -1,4 +1,4 @@
-//! The reference model of one key, written from docs/semantics.md. It shares no code with kvd.
+//! The reference model of one key, written from docs/reference/semantics.md. It shares no code with kvd.
 //!
 //! Where the specification leaves a choice, such as whether a tombstone has been collected yet, the
 //! model returns every permitted transition. The runner keeps those that match the cluster.

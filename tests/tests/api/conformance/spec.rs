@@ -1,4 +1,4 @@
-//! The two tables of docs/semantics.md, which decide what the model accepts.
+//! The two tables of docs/reference/semantics.md, which decide what the model accepts.
 
 use super::step::{Keyspace, Kind, Op, Opt, Transport};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ pub(crate) struct Spec {
 impl Spec {
     /// Parses the specification, and checks that the generator knows every row and column.
     pub(crate) fn read() -> Self {
-        let page = tests::sources::read("docs/semantics.md");
+        let page = tests::sources::read("docs/reference/semantics.md");
         let operations = table(&page, "## Operations by keyspace kind");
         let options = table(&page, "## Options by operation");
         assert_eq!(

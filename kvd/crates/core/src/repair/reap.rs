@@ -105,7 +105,7 @@ pub struct ExpiryReport {
 /// layout.
 ///
 /// The record may be the only evidence that an older version was replaced, so that version must be
-/// expired everywhere and beyond the reach of a touch. The proof is in `docs/protocol.md`.
+/// expired everywhere and beyond the reach of a touch. The proof is in `docs/internals/expiry.md`.
 pub fn can_remove_expired(
     reports: &[ExpiryReport],
     replicas: usize,
