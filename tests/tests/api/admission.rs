@@ -1,4 +1,4 @@
-//! Admission control, connection limits and abusive clients.
+//! Tests for admission control, connection limits and the handling of abusive clients.
 
 use proto::client::Client;
 use proto::v1::{
@@ -38,7 +38,8 @@ fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
 
     let load = Load::start(&cluster.nodes, options);
     let siege = Siege::start(&ATTACKS, addresses, recorded, large, test_seed());
-    // Long enough for the slow clients to hold a connection for their full time.
+    // The attack must last long enough for each slow client to hold its connection for its full
+    // duration.
     let (began, duration) = (Instant::now(), Duration::from_secs(tests::size(13, 60)));
     let mut memory = vec![0; 3];
     while began.elapsed() < duration
@@ -52,7 +53,7 @@ fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
     let connections = siege.connections();
     drop(siege);
     let during = Summary::from_history(&load.stop());
-    // The figures are only printed, because latency on a shared machine is not a reliable test.
+    // Latencies are printed but not asserted, because they are unreliable on a shared machine.
     println!("{connections} attacker connections; peak memory {memory:?} KiB");
     println!("before:\n{before}\nunder siege:\n{during}");
 
@@ -75,10 +76,11 @@ fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
     assert!(status.contains("agreed by 3 of 3"), "{status}");
 }
 
-/// How much higher the nice value of client threads is than that of peer threads.
+/// The amount by which the nice value of client threads exceeds the nice value of peer threads.
 const CLIENT_NICE_INCREMENT: i32 = 5;
 
-/// Splits a process or thread `stat` line into the part up to the name and the fields after it.
+/// Splits a `/proc` `stat` line after the command name. Returns the prefix that ends with the name,
+/// and the remaining fields.
 fn split_stat(stat: &str) -> (&str, Vec<&str>) {
     let (name, rest) = stat.rsplit_once(')').unwrap();
     (name, rest.split_whitespace().collect())
@@ -89,7 +91,8 @@ fn own_niceness() -> i32 {
     split_stat(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
 }
 
-/// Returns the nice value and the CPU time, in ticks, of each of a node's client threads.
+/// Returns the nice value and the CPU time (in clock ticks) of every thread that serves clients on
+/// `node`.
 fn client_threads(node: &Node) -> Vec<(i32, u64)> {
     let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let stat = |task: std::io::Result<fs::DirEntry>| {
@@ -157,7 +160,8 @@ fn members_with_hostnames_are_recognized_by_resolved_address() {
     });
 }
 
-/// Connects, sends bytes, and returns everything received until the node closes the connection.
+/// Sends `message` to `address` on a new connection, and returns all bytes received before the node
+/// closes the connection.
 fn send_and_read_until_closed(address: &str, message: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
@@ -387,7 +391,7 @@ fn client_requests_stay_within_the_memory_budget() {
     });
     let before = memory_kib(cluster.nodes[0].pid()).1;
     let pages = cluster.block_on(futures_util::future::join_all(scans));
-    assert!(pages.iter().all(|page| page.items.len() == 1), "one value exceeds the page size");
+    assert!(pages.iter().all(|page| page.items.len() == 1), "each page must hold one value, because a single value exceeds the page size");
     let grew_kib = memory_kib(cluster.nodes[0].pid()).1 - before;
     assert!(grew_kib < 600 * 1024, "{grew_kib} KiB for 200 pages of 8 MiB");
 }

@@ -1,4 +1,4 @@
-//! Backup, restore, dump and load on real clusters.
+//! Tests for backup, restore, dump and load on real clusters.
 
 use proto::v1::GetRequest;
 use std::fs;
@@ -14,7 +14,7 @@ fn rows(range: std::ops::Range<u32>, value: &str) -> String {
     range.map(|i| format!("{{\"key\":\"k{i}\",\"value\":\"{value} {i}\"}}\n")).collect()
 }
 
-/// Returns a keyspace's contents, sorted so that they can be compared across clusters.
+/// Dumps a keyspace and sorts the lines, so that dumps from different clusters can be compared.
 fn sorted_dump(cluster: &Cluster, keyspace: &str) -> Vec<String> {
     let dump = text(&run_ok(cluster.kvctl(&["dump", "--hash", "-k", keyspace])));
     let mut lines: Vec<String> = dump.lines().map(str::to_owned).collect();
@@ -38,14 +38,15 @@ fn data_files(backup: &Path) -> Vec<PathBuf> {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A rewritten value expires later than the original by the latency of one request.
+/// The tolerance for comparing expiry times. Restoring or loading a value delays its expiry by the
+/// latency of one request.
 const DRIFT_MS: u64 = 30_000;
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// Runs a kvctl command whose arguments contain no spaces.
+/// Runs kvctl with the space-separated arguments in `line`.
 fn kvctl(cluster: &Cluster, line: &str) -> Output {
     run(cluster.kvctl(&line.split(' ').collect::<Vec<_>>()))
 }
@@ -68,7 +69,8 @@ fn assert_contains(output: &[u8], expected: &str) {
     assert!(text(output).contains(expected), "{expected:?} is not in {}", text(output));
 }
 
-/// Returns the sorted values of a key with their expiry times, where 0 means no expiry.
+/// Returns the values of a key in sorted order, each with its expiry time. An expiry time of 0
+/// means that the value never expires.
 fn stored_values(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<(String, u64)> {
     let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
     let get = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
@@ -355,7 +357,8 @@ fn a_restored_counter_keeps_its_sum_and_expiry_and_keeps_counting() {
     let expiry = now_ms() + HOUR_MS;
     add_everywhere();
     create_backup(&cluster, dir.path(), &[]);
-    // The incremental backup has to notice increments, which change neither the expiry nor a sibling.
+    // The incremental backup must detect these increments, although they change neither the expiry
+    // nor the set of siblings.
     add_everywhere();
     let saved = create_backup(&cluster, dir.path(), &[]);
     let restore = format!("backup restore {} -k default --yes", saved.display());
@@ -386,7 +389,7 @@ fn a_restored_counter_keeps_its_sum_and_expiry_and_keeps_counting() {
     assert_stored(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
-/// A partial reset changes the sum, but neither the context nor the expiry.
+/// A partial reset changes a counter's sum without changing its causal context or its expiry.
 #[test]
 fn incremental_backup_detects_a_partial_counter_reset() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
@@ -528,7 +531,7 @@ fn backups_are_accessible_only_to_their_owner() {
         paths.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));
         checked += 1;
     }
-    assert!(checked >= 5, "two directories, the lock, the manifest and a data file");
+    assert!(checked >= 5, "expected at least two directories, the lock file, the manifest and a data file");
 }
 
 #[test]
@@ -689,8 +692,9 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
     }
 }
 
-/// The samples were written by release 6581be9 from a keyspace with `--ttl 1h`. The backup is
-/// incremental: `s/deleted` was removed and `s/added` created after the first one.
+/// The fixtures were written by release 6581be9 from a keyspace with `--ttl 1h`. The backup fixture
+/// is incremental: `s/deleted` was removed and `s/added` was created after its base backup was
+/// taken.
 #[test]
 fn dumps_and_backups_of_the_previous_release_still_load() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/api/backup/format-1");

@@ -1,4 +1,4 @@
-//! Batch puts and gets on real clusters.
+//! Tests for batch puts and gets on real clusters.
 
 use bytes::Bytes;
 use proto::v1::{
@@ -14,8 +14,8 @@ use tests::rng::test_seed;
 use tests::scenario::wait_until_no_hints;
 use tests::topology::assert_exit_code;
 
-/// A generous request timeout, because test machines are busy and nodes are built without
-/// optimisation.
+/// The request timeout. It is generous because test machines are busy and the nodes are built
+/// without optimisation.
 const REQUEST_TIMEOUT_MS: u32 = 30_000;
 
 fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
@@ -130,7 +130,8 @@ fn batch_reaches_a_replica_that_was_down() {
     assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
 }
 
-/// With five nodes, no node is a replica of every key, so part of each batch is forwarded.
+/// In a five-node cluster, no node is a replica of every key, so the coordinator must forward part
+/// of each batch.
 #[test]
 fn batches_behave_the_same_through_every_node() {
     let cluster = Cluster::start(5);
@@ -158,8 +159,9 @@ fn batches_behave_the_same_through_every_node() {
     }
 }
 
-/// Runs `batch` while one node is paused, and asserts that it completes before peers drop the link
-/// to that node after 3 seconds of silence.
+/// Runs `batch` while one node is paused, and asserts that the batch completes before the
+/// coordinator drops its connection to the paused node. The connection is dropped after 3 seconds
+/// of silence.
 fn with_one_node_paused(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])) {
     let cluster = Cluster::start(nodes);
     let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -201,8 +203,8 @@ fn replacing_batch_put_does_not_wait_for_a_paused_node() {
     }
 }
 
-/// Puts that were forwarded to a paused node are retried on another replica, and applied again when
-/// the paused node resumes. Each must still count as one write.
+/// A put that is forwarded to a paused node is retried on another replica, and is applied again
+/// when the paused node resumes. The two attempts must count as a single write.
 #[test(long)]
 fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     let mut cluster = Cluster::start(5);
@@ -233,7 +235,7 @@ fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     assert!(["get", "put"].iter().all(|kind| summary.stats_for(kind).ok > 100), "{summary}");
 }
 
-/// Kills and restarts the nodes one at a time.
+/// Kills and restarts each node in sequence while clients send batches.
 #[test]
 fn acknowledged_batch_writes_survive_node_crashes() {
     let mut cluster = Cluster::start(3);
@@ -340,7 +342,7 @@ fn puts_of_one_key_stay_ordered_under_both_names_of_the_default_keyspace() {
     );
 }
 
-/// With N=1 the coordinator is the only fallback that a put needs.
+/// With N=1, a put needs only one fallback, so the coordinator alone can accept it.
 #[test]
 fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
     let mut cluster = Cluster::start(2);

@@ -1,4 +1,5 @@
-//! A non-interactive Bash job that takes a cluster from blank nodes to a verified dump.
+//! Runs a non-interactive Bash script that builds a cluster from uninitialized nodes, dumps its
+//! data and verifies the dump.
 
 use std::process::{Command, Stdio};
 use tests::process::{Node, binary};

@@ -1,4 +1,4 @@
-//! Compressed keyspaces on real clusters, including the bytes stored on disk.
+//! Tests for compressed keyspaces on real clusters, including checks of the on-disk encoding.
 
 use prost::Message;
 use proto::error::detail;
@@ -9,10 +9,11 @@ use std::path::Path;
 use tests::process::{Cluster, run_ok, text};
 use tests::{eventually, random_bytes};
 
-/// One keyspace per compression setting, with the codec ID that its compressed values carry.
+/// The test keyspaces, one per compression setting. Each name is paired with the codec ID that is
+/// stored with the keyspace's compressed values.
 const KEYSPACES: [(&str, Option<u8>); 3] = [("off", None), ("lz4", Some(1)), ("zstd", Some(2))];
 
-/// Starts three nodes and creates the keyspaces.
+/// Starts a three-node cluster and creates the keyspaces in `KEYSPACES`.
 fn start() -> Cluster {
     let cluster = Cluster::start(3);
     for (codec, _) in KEYSPACES {
@@ -21,7 +22,8 @@ fn start() -> Cluster {
     cluster
 }
 
-/// A test value and its request ID, which is used to locate the value in a data file.
+/// A test value and the ID of the request that wrote it. The request ID is used to locate the value
+/// in a data file.
 struct StoredValue {
     keyspace: &'static str,
     key: String,
@@ -31,7 +33,8 @@ struct StoredValue {
     codec: Option<u8>,
 }
 
-/// Writes several kinds of value to all replicas, rotating through the nodes.
+/// Writes compressible, incompressible, short and empty values to all replicas. The coordinator is
+/// chosen round-robin.
 fn fill(cluster: &Cluster) -> Vec<StoredValue> {
     let sentence = b"to be compressed or not to be, that is the question; ";
     let words = |length| sentence.iter().copied().cycle().take(length).collect::<Vec<u8>>();
@@ -74,9 +77,11 @@ fn get(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
     reply.siblings[0].value.to_vec()
 }
 
-/// Returns the offset, codec and stored length of each copy of a value in `file`; see
-/// docs/internals/storage-format.md. The database also contains the request ID of a large value, but not its
-/// length.
+/// Returns the offset, codec and stored length of each copy of a value in `file`. See
+/// docs/internals/storage-format.md for the encoding.
+///
+/// A match requires both the request ID and the value's length, because the database also stores
+/// the request ID of a large value, without the length.
 fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
     let u32_at = |at: usize| {
         let bytes = file.get(at..at + 4).map_or([0; 4], |bytes| bytes.try_into().unwrap());
@@ -92,7 +97,7 @@ fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
     found.map(place).collect()
 }
 
-/// Returns the store's files that contain records.
+/// Returns the paths of the log segments and database files in the data directory `dir`.
 fn record_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let files = std::fs::read_dir(dir.join("store")).unwrap().map(|entry| entry.unwrap().path());
     let has_records = |path: &std::path::PathBuf| {
@@ -124,7 +129,7 @@ fn compressed_values_round_trip_and_use_less_space() {
         let here = all.iter().filter(|stored| stored.keyspace == keyspace);
         let mut put: Vec<_> = here.map(|it| (it.key.as_bytes(), &it.value[..])).collect();
         put.sort();
-        assert!(shown == put, "a scan of {keyspace}");
+        assert!(shown == put, "a scan of {keyspace} did not return the values that were written");
     }
 
     assert!(cluster.nodes[1].stop().success());

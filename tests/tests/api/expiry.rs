@@ -1,4 +1,4 @@
-//! TTLs and expiry on real clusters.
+//! Tests for TTLs and expiry on real clusters.
 
 use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -199,7 +199,8 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
     });
 }
 
-/// Sends a request for `path`, which starts with the keyspace, and returns the status.
+/// Sends an HTTP request with a `Kvd-TTL` header and returns the response status. The request path
+/// is relative to `/v1/kv/`.
 fn status(cluster: &Cluster, via: usize, request: (&str, &str), ttl: &str, body: &[u8]) -> u16 {
     let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
     send_request(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status

@@ -1,4 +1,4 @@
-//! Detection and reporting of hot keys and key groups.
+//! Tests for the detection and reporting of hot keys and hot key groups.
 
 use bytes::Bytes;
 use proto::client::Client;
@@ -33,7 +33,7 @@ async fn read_until(client: &Client, is_over: &AtomicBool) {
     }
 }
 
-/// Runs `check` while clients read the test keys.
+/// Runs `check` while background clients continuously read the test keys.
 fn under_load(cluster: &Cluster, check: impl FnOnce()) {
     let (is_over, dial, address) =
         (AtomicBool::new(false), cluster.dial(), [cluster.nodes[0].address.clone()]);
@@ -52,7 +52,7 @@ fn under_load(cluster: &Cluster, check: impl FnOnce()) {
     });
 }
 
-/// Stops the clients when dropped, even if the test panics.
+/// A guard that stops the clients when it is dropped, even if the test panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

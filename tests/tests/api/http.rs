@@ -1,4 +1,4 @@
-//! The HTTP API on real clusters: typical use and invalid requests.
+//! Tests for the HTTP API on real clusters, covering typical use and invalid requests.
 
 use proto::tls::{certificates, client_config, key_for, roots};
 use rustix::process::Signal;
@@ -10,7 +10,7 @@ use tests::eventually;
 use tests::http::{HttpResponse, connect, send_raw, send_request, send_request_on};
 use tests::process::{Cluster, Node, client_files, run_ok};
 
-/// Sends a request, and checks the response against the OpenAPI description.
+/// Sends a request, and checks that the response conforms to the OpenAPI specification.
 fn checked_request(
     node: &Node,
     method: &str,
@@ -30,13 +30,13 @@ fn checked_request(
     let method = if method == "HEAD" { "get" } else { &method.to_lowercase() };
     let responses = &contract["paths"][template][method]["responses"];
     let described = &responses[answer.status.to_string()];
-    assert!(described.is_object(), "{method} {template}: {} is not described", answer.status);
+    assert!(described.is_object(), "{method} {template}: status {} is missing from the OpenAPI specification", answer.status);
     let kind = answer.header("content-type");
     assert!(kind.is_empty() || described["content"][kind].is_object(), "{template}: {kind}");
     for name in answer.headers.keys().filter(|name| name.starts_with("kvd-")) {
         let headers = described["headers"].as_object();
         let known = headers.into_iter().flatten().any(|(known, _)| known.to_lowercase() == *name);
-        assert!(known || answer.status == 404, "{method} {template}: {name} is not described");
+        assert!(known || answer.status == 404, "{method} {template}: header {name} is missing from the OpenAPI specification");
     }
     answer
 }
@@ -299,11 +299,11 @@ fn https_requests_are_authorized_by_client_certificate() {
     assert_eq!(ask_as(true, "PUT", "/v1/kv/default/k"), 204);
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);
     assert_eq!(ask_as(false, "GET", "/v1/kv/default/k"), 403);
-    assert_eq!(ask_as(false, "PUT", "/v1/kv/unknown/k"), 403, "a 404 would list the keyspaces");
+    assert_eq!(ask_as(false, "PUT", "/v1/kv/unknown/k"), 403, "expected 403, because a 404 response would list the keyspaces");
     assert_eq!(ask_as(false, "GET", "/readyz"), 200, "probes need no client certificate");
 }
 
-/// Sends a request under `/v1/kv/` to the first node.
+/// Sends a request to the first node. `path` is relative to `/v1/kv/`.
 fn kv_request(
     cluster: &Cluster,
     method: &str,

@@ -8,8 +8,9 @@ use tests::json_schema::violations;
 use tests::process::{Cluster, Node, binary, run, run_ok, text};
 use tests::topology::json;
 
-/// The commands to run, ordered so that each has something to print. A leading number is the
-/// expected non-zero exit code. `$n4` and `$n5` are the addresses of blank nodes.
+/// The `kvctl` commands to run, one per line. They are ordered so that every command produces
+/// output. A leading number is the expected exit code, which defaults to 0. `$n4` and `$n5` stand
+/// for the addresses of two uninitialized nodes.
 const COMMANDS: &str = "
     version
     schema
@@ -116,9 +117,9 @@ const DESIRED_STATE: &str = "
     name = 'short'
 ";
 
-/// Returns the schema that `kvctl schema` prints for a command or document, with additional
-/// properties forbidden. Later releases may add fields, but an undeclared field in this release is
-/// a bug.
+/// Returns the schema that `kvctl schema` prints for `name`, modified to forbid additional
+/// properties. The published schema allows later releases to add fields, but the current release
+/// must declare every field that it prints.
 fn schema(cluster: &Cluster, name: &str) -> Value {
     let words: Vec<&str> = ["schema"].into_iter().chain(name.split(' ')).collect();
     let mut schema = json(&run_ok(cluster.kvctl(&words)));

@@ -1,4 +1,4 @@
-//! Key groups: co-located keys and ordered scans.
+//! Tests for key groups, which store related keys together and support ordered scans.
 
 use proto::token::Token;
 use rustix::process::Signal;
@@ -9,7 +9,7 @@ use tests::topology::json;
 
 const CREATE: [&str; 7] = ["keyspaces", "create", "events", "--group-by", "/", "--mode", "strict"];
 
-/// Writes the keys with `kvctl load`, all with the same value.
+/// Writes `value` to each of `keys` with `kvctl load`.
 fn load(cluster: &Cluster, via: usize, keys: impl Iterator<Item = String>, value: &str) {
     let rows: String = keys.map(|key| format!("{key},{value}\n")).collect();
     let table = format!("key,value\n{rows}");
@@ -202,7 +202,8 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
     }
 }
 
-/// The request to the paused replica times out before the failure detector suspects it.
+/// The coordinator must fail over when its request to the paused replica times out, which happens
+/// before the failure detector suspects that replica.
 #[test]
 fn group_listing_fails_over_from_a_paused_replica() {
     let cluster = Cluster::start(3);

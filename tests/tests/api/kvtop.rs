@@ -1,4 +1,4 @@
-//! Runs kvtop in a real terminal against a cluster whose nodes fail and join.
+//! Runs kvtop in a real terminal while nodes fail and join the cluster.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::process::{Cluster, binary, run, run_ok, text};
 
-/// A private tmux terminal that runs kvtop, and records the terminal settings before and after.
+/// A private tmux session that runs kvtop. The terminal settings are recorded before kvtop starts
+/// and after it exits.
 struct Terminal {
     socket: PathBuf,
     dir: PathBuf,
 }
 
 impl Terminal {
-    /// Starts kvtop with a clean environment, so that only `args` configure it.
+    /// Starts kvtop with a clean environment, so that `args` is its only configuration.
     fn start(dir: &Path, args: &str) -> Self {
         let terminal = Self { socket: dir.join("tmux"), dir: dir.to_owned() };
         let (at, program) = (dir.display(), binary("kvtop"));
@@ -43,12 +44,12 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Types literal text.
+    /// Sends `keys` to the terminal as literal text.
     fn type_text(&self, keys: &str) {
         self.tmux(&["send-keys", "-l", keys]);
     }
 
-    /// Presses keys by name.
+    /// Sends key presses to the terminal. Keys are given by their tmux names, such as `Enter`.
     fn press_keys(&self, keys: &[&str]) {
         self.tmux(&[&["send-keys"], keys].concat());
     }
@@ -118,7 +119,7 @@ fn kvtop_reports_cluster_changes_and_survives_node_failures() {
     terminal.assert_restored();
 }
 
-/// Adds a node from within kvtop by confirming the plan that it shows.
+/// Adds a node through kvtop's action menu, and confirms the plan that kvtop displays.
 fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
     let new = cluster.start_spare_node();
     let member = format!("{}={}", cluster.nodes[new].name, cluster.nodes[new].address);
@@ -179,7 +180,7 @@ fn signal_restores_the_terminal_while_a_command_runs() {
     assert!(line.is_empty(), "kvctl must exit with kvtop: {}", text(&line));
 }
 
-/// Returns the child processes of all threads of a process.
+/// Returns the PIDs of the children of process `pid`, whichever of its threads spawned them.
 fn children(pid: &str) -> Vec<String> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let started = threads.map(|thread| {

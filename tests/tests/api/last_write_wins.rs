@@ -1,4 +1,4 @@
-//! Last-write-wins keyspaces.
+//! Tests for last-write-wins (LWW) keyspaces.
 
 use tests::check;
 use tests::eventually;
@@ -29,7 +29,8 @@ fn repeated_puts_without_a_context_leave_one_value() {
     assert_eq!(text(&run_ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))), "back");
 }
 
-/// The last replica acknowledges a batch after the client has received its response.
+/// The last replica's acknowledgement of a batch arrives after the coordinator has already
+/// responded to the client.
 #[test]
 fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     let mut cluster = Cluster::start(3);
@@ -46,8 +47,9 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     }
 }
 
-/// One node's clock is ten days ahead and another's ten days behind. Retries are disabled, because
-/// the timestamp of a retried write depends on the clocks of both nodes.
+/// One node's clock runs ten days ahead, and another node's clock runs ten days behind. Retries are
+/// disabled, because the timestamp of a retried write depends on the clocks of both nodes that
+/// received it.
 #[test(needs(PRELOAD))]
 fn last_acknowledged_put_wins_despite_clock_skew() {
     let mut cluster = Cluster::start(3);
@@ -69,7 +71,8 @@ fn retried_put_does_not_override_later_writes() {
     check_last_write_wins_during_crashes(&mut cluster, 2);
 }
 
-/// Kills and restarts nodes one at a time under load, and checks the history.
+/// Kills and restarts two nodes in sequence under load, and checks the history for last-write-wins
+/// consistency.
 fn check_last_write_wins_during_crashes(cluster: &mut Cluster, tries: u32) {
     let load = Load::start(
         &cluster.nodes,

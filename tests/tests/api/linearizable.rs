@@ -1,4 +1,4 @@
-//! Linearizable keyspaces under load and node failures.
+//! Tests for linearizable keyspaces under load and node failures.
 
 use proto::client::Client;
 use proto::dial::Dial;
@@ -25,7 +25,8 @@ fn start(nodes: usize) -> Cluster {
     cluster
 }
 
-/// A client that retries a request on one node after another until it gets a definite outcome.
+/// A client that retries a request on each node in round-robin order until it receives a definitive
+/// outcome.
 struct RetryingClient {
     dial: Dial,
     nodes: Vec<String>,
@@ -47,7 +48,7 @@ impl RetryingClient {
         loop {
             assert!(
                 begun.elapsed() < Duration::from_secs(60),
-                "no definite outcome before the deadline"
+                "timed out after 60 s waiting for a definitive outcome"
             );
             if self.client.is_none() {
                 let node = [self.nodes[self.at % self.nodes.len()].clone()];
@@ -160,9 +161,10 @@ const LISTS: u64 = 6;
 /// One observation of a list: the invocation time, the response time and the list's contents.
 type ListObservation = (Duration, Duration, Vec<u8>);
 
-/// Runs clients that append to lists with compare-and-swap while `inject_faults` runs, and checks
-/// linearizability. Every value that is read or written reveals all earlier appends and their
-/// order.
+/// Checks that compare-and-swap appends to lists are linearizable while `inject_faults` runs.
+///
+/// Each list value contains all earlier appends in order, so the write order can be read directly
+/// from the values.
 fn check_appends_are_linearizable(cluster: &mut Cluster, inject_faults: impl FnOnce(&mut Cluster)) {
     let clients: Vec<_> =
         (0..LISTS as usize * 2).map(|client_id| RetryingClient::new(cluster, client_id)).collect();
@@ -249,14 +251,14 @@ fn check_list_history(mut observed: Vec<ListObservation>) {
         }
         assert!(
             list.len() >= most,
-            "stale read: an earlier response was longer than {}",
+            "stale read: an earlier response contained a longer list than {}",
             text(list)
         );
     }
 }
 
-/// Runs `clients` clients with random operations on `keys` keys while `inject_faults` runs, and
-/// checks that each key is linearizable. Returns the number of operations.
+/// Runs random register operations from `clients` clients on `keys` keys while `inject_faults`
+/// runs, and checks that each key's history is linearizable. Returns the number of operations.
 fn check_registers_are_linearizable(
     cluster: &mut Cluster,
     (clients, keys): (u64, usize),
@@ -316,7 +318,7 @@ fn random_operations_are_linearizable_under_crashes_and_pauses() {
     });
 }
 
-/// `.ci/release` runs this test.
+/// A long-running linearizability test that `.ci/release` runs.
 #[test]
 #[ignore = "takes 15 minutes; KVD_STEPS overrides the default of one million steps"]
 fn million_operations_are_linearizable() {
@@ -344,7 +346,7 @@ fn million_operations_are_linearizable() {
     eprintln!("{count} steps");
 }
 
-/// Lets the clients run briefly, whether or not their requests succeed.
+/// Sleeps for 700 ms while the clients run. Does not check that their requests succeed.
 fn let_clients_run() {
     std::thread::sleep(Duration::from_millis(700));
 }
@@ -373,7 +375,8 @@ fn appends_are_linearizable_across_node_restarts() {
     });
 }
 
-/// Restarts a stopped node without its data, and waits until it counts toward read quorums again.
+/// Deletes a stopped node's data, restarts the node, and waits until it counts toward read quorums
+/// again.
 fn restart_without_data(cluster: &mut Cluster, victim: usize) {
     let node = &mut cluster.nodes[victim];
     let observed = node.log().len();
@@ -484,7 +487,7 @@ fn lock_is_released_after_its_ttl_and_not_before() {
     assert_eq!(failed.status.code(), Some(4), "the context is stale: {}", text(&failed.stderr));
 }
 
-/// Adds 1 over HTTP. Returns the sum, or `None` if the request failed.
+/// Increments a counter by 1 over HTTP. Returns the new sum, or `None` if the request failed.
 fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
     let path = format!("/v1/kv/{path}?add=1");
     let answer = send_request(&cluster.nodes[via].address, ("POST", &path), headers, b"");

@@ -1,4 +1,5 @@
-//! Behavior that the listener guarantees on every path, tested on real processes.
+//! Tests for the listener behavior that is common to all request paths, run against real kvd
+//! processes.
 
 use prost::Message;
 use proto::v1::PutRequest;
@@ -25,7 +26,8 @@ fn assert_fails(answer: &HttpResponse, status: u16, outcome: &str) {
     assert_eq!(answer.json()["outcome"].as_str().unwrap_or_default(), outcome, "{answer:?}");
 }
 
-/// Sends the start of a request body and never the rest.
+/// Sends the headers and the first byte of a request body, then stalls. Returns the node's
+/// response.
 fn stalled_upload(address: &str, (method, path): (&str, &str), headers: &str) -> HttpResponse {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\ncontent-length: 100\r\n{headers}\r\n\0"
@@ -118,7 +120,8 @@ fn grpc_paths_require_the_grpc_content_type() {
     assert_eq!(unimplemented.header("grpc-status"), "12");
 }
 
-/// Sends one HTTP/2 request, and returns whether the response ends with its headers.
+/// Sends one HTTP/2 request, and returns whether the response has no body, that is, whether its
+/// HEADERS frame ends the stream.
 fn http2_response_is_bodiless(address: &str, method: &str, path: &str) -> bool {
     const HEADERS: u8 = 1;
     const SETTINGS: u8 = 4;
@@ -176,13 +179,13 @@ fn head_has_no_body_on_any_path() {
     }
 }
 
-/// Sends a request on a keep-alive connection and reads the whole response.
+/// Sends a `/healthz` request on a keep-alive connection and reads the whole response.
 fn probe(stream: &mut TcpStream) {
     stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: kvd\r\n\r\n").unwrap();
     let mut response = Vec::new();
     while !response.ends_with(b"\r\n\r\nok\n") {
         let mut byte = [0];
-        stream.read_exact(&mut byte).expect("the connection is still open");
+        stream.read_exact(&mut byte).expect("the connection should still be open");
         response.extend(byte);
     }
 }
@@ -250,7 +253,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o7777
 }
 
-/// Returns the path and mode of a directory and of everything under it.
+/// Returns the path and permission bits of a directory and, recursively, of each entry in it.
 fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     // A running node may rename a file between the listing and this call.
     let Ok(metadata) = fs::metadata(path) else { return Vec::new() };
@@ -300,7 +303,7 @@ fn only_the_owner_can_access_the_data_directory() {
     assert_eq!((mode(&dir), mode(&target)), (0o755, 0o644));
 }
 
-/// Sends a request with a custom `Host` header. A PUT stores `v`.
+/// Sends a request with a custom `Host` header. PUT requests have the body `v`.
 fn request_with_host(
     address: &str,
     host: &str,
@@ -415,7 +418,8 @@ fn dns_rebinding_is_rejected_and_other_clients_may_use_any_host() {
     }
 }
 
-/// These tests need the fault injection that only builds with debug assertions have.
+/// Tests for panic handling. They rely on fault injection, which is available only in builds with
+/// debug assertions.
 #[cfg(debug_assertions)]
 mod panics {
     use super::*;
@@ -443,7 +447,8 @@ mod panics {
         send_request(&node.address, ("PUT", &format!("/v1/kv/{path}")), &[], b"v")
     }
 
-    /// Checks that every node has logged each of its panics, still serves, and stops cleanly.
+    /// Asserts that every node has logged all of its panics, still serves requests, and shuts down
+    /// cleanly.
     fn assert_all_survived(mut cluster: Cluster) {
         for node in &cluster.nodes {
             eventually("each panic to be logged", || {
@@ -479,7 +484,7 @@ mod panics {
             failure(read(key).unwrap_err()),
             Some((ErrorCode::Internal, Outcome::Unspecified))
         );
-        read("other").expect("the connection survives");
+        read("other").expect("the connection should survive the panic");
 
         assert_eq!(panic_count(node), 6);
         let page = text(&get(&node.address, "/metrics").body);

@@ -11,7 +11,8 @@ use tests::process::{Cluster, free_address, run_ok, text};
 use tests::requirements::{Requirement, optional_tool};
 use tests::sources::{read, root};
 
-/// Scrapes `/metrics` and returns the samples, keyed by name and labels as exported.
+/// Scrapes `/metrics` and returns the sample values. Each map key is the exported metric name,
+/// including its labels.
 fn scrape(address: &str) -> BTreeMap<String, f64> {
     let answer = send_request(address, ("GET", "/metrics"), &[], b"");
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -33,7 +34,8 @@ fn family(sample: &str) -> String {
     parts.fold(name, |name, part| name.strip_suffix(part).unwrap_or(name)).to_owned()
 }
 
-/// Returns every word in a text that looks like one of kvd's metric names.
+/// Returns the metric family names that appear in `text`. Any word that starts with `kvd_` or
+/// `process_` is treated as a metric name.
 fn metric_names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|word| word.starts_with("kvd_") || word.starts_with("process_"));

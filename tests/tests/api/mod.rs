@@ -1,4 +1,4 @@
-//! The client interfaces: gRPC, HTTP, `kvctl` and `kvtop`.
+//! End-to-end tests of the client interfaces: gRPC, HTTP, `kvctl` and `kvtop`.
 
 mod admission;
 mod backup;

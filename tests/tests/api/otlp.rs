@@ -1,4 +1,4 @@
-//! Export of spans to an OpenTelemetry collector, which needs the `otlp` feature.
+//! Tests for exporting spans to an OpenTelemetry collector. They require the `otlp` feature.
 
 use std::convert::Infallible;
 use std::net::TcpListener;
@@ -86,8 +86,8 @@ impl UnaryService<ExportRequest> for Collector {
     }
 }
 
-/// A build with the `otlp` feature. If `KVD_OTLP` is set, a missing feature fails the test instead
-/// of skipping it.
+/// The requirement that kvd was built with the `otlp` feature. If `KVD_OTLP` is set and the feature
+/// is missing, the test fails instead of being skipped.
 const OTLP: Requirement = Requirement {
     name: "the otlp feature",
     probe: || {

@@ -1,4 +1,4 @@
-//! A Python client that uses only grpcio and `proto/*.proto`.
+//! Tests the gRPC API with a Python client that depends only on grpcio and `proto/*.proto`.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Trace context propagation and the slow request log.
+//! Tests for trace context propagation and the slow request log.
 
 use proto::v1::GetRequest;
 use rustix::process::Signal;

@@ -1,4 +1,4 @@
-//! Retries of increments and conditional writes over HTTP, on real clusters.
+//! Tests for retrying increments and conditional writes over HTTP on real clusters.
 
 use rustix::process::Signal;
 use std::io::Write;
@@ -13,7 +13,8 @@ fn start_with_locks_keyspace() -> Cluster {
     cluster
 }
 
-/// Derives a request ID that looks as random as a UUID.
+/// Derives a deterministic request ID from `number`. The IDs are scrambled so that they resemble
+/// random UUIDs.
 fn id(number: u128) -> String {
     format!("{:032x}", number.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
 }
@@ -281,7 +282,7 @@ fn kvctl_puts_a_key_whose_replicas_are_all_down() {
     assert_eq!(kvctl(&["get", &key]).stdout, b"v");
 }
 
-/// A list that merely picked the newest copy could show a proposal that was never decided.
+/// A listing that simply returned the newest copy could expose a proposal that was never committed.
 #[test]
 fn list_runs_consensus_on_a_key_whose_replicas_disagree() {
     let mut cluster = start_with_locks_keyspace();

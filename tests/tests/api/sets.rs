@@ -1,4 +1,4 @@
-//! `kvctl sadd`, `srem` and `smembers` on real clusters.
+//! Tests for `kvctl sadd`, `srem` and `smembers` on real clusters.
 
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok, text};
@@ -15,12 +15,13 @@ fn create_keyspace(cluster: &Cluster, name: &str, policy: &[&str]) {
     run_ok(cluster.kvctl(&[&["keyspaces", "create", name, "--group-by", "/"], policy].concat()));
 }
 
-/// Runs a command in the `sets` keyspace through one node, and returns its output.
+/// Runs a kvctl command in the `sets` keyspace through node `via`, and returns its standard output.
 fn kvctl_output(cluster: &Cluster, via: usize, args: &[&str]) -> String {
     text(&run_ok(cluster.kvctl_via(via, &[&["-k", "sets"], args].concat())))
 }
 
-/// Asserts that a command fails with this exit code, and returns its standard error.
+/// Runs a kvctl command, asserts that it fails with exit code `exit`, and returns its standard
+/// error.
 fn expect_failure(cluster: &Cluster, exit: i32, args: &[&str]) -> String {
     let output = run(cluster.kvctl(args));
     assert_eq!(output.status.code(), Some(exit), "{args:?}: {}", text(&output.stderr));
@@ -38,7 +39,7 @@ fn set_members_are_unique_and_sorted() {
     assert_eq!(
         kvctl_output(&cluster, 0, &["siblings", "list", "-o", "name"]),
         "",
-        "one value each"
+        "set members must not have siblings"
     );
     assert_eq!(kvctl_output(&cluster, 0, &["srem", "tags", "a/b", "red", "nobody"]), "");
     assert_eq!(kvctl_output(&cluster, 1, &["smembers", "tags"]), "blue\ngreen\n");
@@ -73,7 +74,8 @@ fn members_may_be_arbitrary_bytes_and_round_trip_through_a_file() {
     assert_eq!(kvctl_output(&cluster, 0, &["smembers", "many"]), "");
 }
 
-/// Each side modifies the same members without seeing the other side's changes.
+/// Two groups of nodes run at different times, so each group modifies the same set members without
+/// seeing the other group's changes.
 #[test]
 fn add_wins_over_a_concurrent_remove() {
     let mut cluster = start(3, &["--r", "1", "--w", "1"]);

@@ -1,5 +1,5 @@
-//! TLS on real clusters: rejected handshakes and their diagnostics on both sides, certificate
-//! rotation under load, and access control.
+//! Tests for TLS on real clusters: handshake failures and their diagnostics on the client and the
+//! node, certificate rotation under load, and access control.
 
 use proto::client::Client;
 use proto::dial::Dial;
@@ -26,7 +26,7 @@ fn assert_fails(kvctl: Kvctl, code: i32, expected_text: &[&str]) {
     assert_eq!(status.code(), Some(code), "{stderr}");
     assert!(stdout.is_empty());
     for part in expected_text {
-        assert!(stderr.contains(part), "{part:?} is not in: {stderr}");
+        assert!(stderr.contains(part), "expected {part:?} in standard error: {stderr}");
     }
 }
 
@@ -197,7 +197,7 @@ fn invalid_certificates_are_rejected_with_a_reason() {
     }
 }
 
-/// Starts a mock TLS server that presents this certificate, and returns its address.
+/// Starts a mock TLS server that presents `cert`, and returns the server's address.
 fn serve_tls(cert: &Path, key: &Path) -> String {
     let provider = proto::tls::provider();
     let config = ServerConfig::builder_with_provider(provider)
@@ -357,7 +357,8 @@ fn only_node_certificates_are_accepted_for_peer_calls() {
     wait_for_log(&foreign, "rejected our certificate");
 }
 
-/// Writes the CA bundle. Nodes and clients use it from their next reload.
+/// Writes the CA bundle `ca.pem`. Nodes and clients pick it up the next time they reload their
+/// certificates.
 fn write_ca_bundle(dir: &Path, cas: &[&Ca]) {
     let all: Vec<&str> = cas.iter().map(|ca| ca.pem()).collect();
     write_atomically(&dir.join("ca.pem"), &all.concat());

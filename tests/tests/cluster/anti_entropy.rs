@@ -1,19 +1,20 @@
-//! Anti-entropy: replicas receive the writes that they missed, without read repair.
+//! Tests that anti-entropy delivers missed writes to replicas without the help of read repair.
 
 use proto::v1::ReadCopyRequest;
 use serde_json::Value;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
 
-/// Starts three nodes that run anti-entropy every second, with a strict keyspace in addition to
-/// `default`.
+/// Starts a three-node cluster that runs anti-entropy every second, and creates a keyspace named
+/// `strict` with strict quorums.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "1s".into())]);
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     cluster
 }
 
-/// Returns the `kvctl repair status` entry of each node and peer.
+/// Runs `kvctl repair status` and returns one entry per node and peer, each paired with the node's
+/// name.
 fn repair_status(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     let status = run(cluster.kvctl_via(via, &["repair", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -30,8 +31,8 @@ fn counter(pair: &Value, name: &str) -> u64 {
     pair[name].as_str().unwrap().parse().unwrap()
 }
 
-/// Waits until every pair of the three nodes has completed a full round that started after this
-/// call. Returns the number of keys repaired in those rounds.
+/// Waits until every pair of nodes has completed an anti-entropy round that started after this
+/// call. Returns the number of keys that were repaired during the wait.
 fn wait_for_full_round(cluster: &Cluster) -> u64 {
     let before = repair_status(cluster, 0);
     eventually("every pair to complete two more rounds", || {
@@ -47,8 +48,8 @@ fn wait_for_full_round(cluster: &Cluster) -> u64 {
     })
 }
 
-/// Returns whether every node has the same copy of a key. Returns false if a node that just started
-/// is not reachable yet.
+/// Returns whether all three nodes store identical copies of a key. Returns false if a node is
+/// unreachable, for example because it has just started.
 fn is_identical_everywhere(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
     let client = cluster.client(0);
     let copy = |on: &str| {
@@ -61,7 +62,7 @@ fn is_identical_everywhere(cluster: &Cluster, keyspace: &str, key: &str) -> bool
     one.is_some() && one == two && two == three
 }
 
-/// Pauses hinted handoff on these nodes, so that only anti-entropy can repair missed writes.
+/// Pauses hinted handoff on `nodes`, so that only anti-entropy can repair missed writes.
 fn pause_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
     for node in nodes {
         run_ok(cluster.kvctl_via(via, &["hints", "pause", "--node", node]));

@@ -1,4 +1,4 @@
-//! Background transfers use their own connections and do not delay requests.
+//! Tests that background transfers use dedicated connections and do not delay client requests.
 
 use proto::v1::{GetRequest, PutRequest};
 use std::io::{Read, Write};
@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok, text};
 
-/// The number of hints to create. `HINT_BYTES` is the size of each.
+/// The number of hints that the test creates.
 const HINTS: usize = 40;
 const HINT_BYTES: usize = 512 * 1024;
 
-/// The time after which a stalled connection is dropped. A request queued behind bulk traffic would
-/// wait at least this long.
+/// The timeout after which a node drops a stalled peer connection. A request that was queued behind
+/// stalled bulk traffic would be delayed by at least this much.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The request timeout. It exceeds [`LINK_TIMEOUT`], so that a stalled request does not end by its
-/// own deadline.
+/// The request timeout. It exceeds [`LINK_TIMEOUT`], so that a stalled request does not time out
+/// before the connection does.
 const REQUEST_TIMEOUT_MS: u32 = 20_000;
 
-/// A TCP proxy for a node. While `is_stalling` is set, new connections stall after sending a small
-/// amount of data.
+/// A TCP proxy in front of a node. Connections that are accepted while `is_stalling` is set stall
+/// after forwarding a small amount of data.
 struct StallingProxy {
     address: String,
     is_stalling: Arc<AtomicBool>,
@@ -56,8 +56,8 @@ impl StallingProxy {
     }
 }
 
-/// Forwards bytes until either side closes. Returns true if it stopped because `left` bytes were
-/// forwarded.
+/// Copies bytes from `from` to `to` until either connection closes or `remaining_bytes` have been
+/// copied. Returns true if the byte limit was reached.
 fn forward(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
     let mut buffer = [0; 16 * 1024];
     while left > 0 {

@@ -1,4 +1,4 @@
-//! A node that lost data does not count toward read quorums until it has caught up.
+//! Tests that a node that has lost data does not count toward read quorums until it has caught up.
 
 use proto::v1::PutRequest;
 use rustix::process::Signal;
@@ -9,8 +9,8 @@ use tests::process::{Cluster, run, run_ok, text};
 
 const KEYS: usize = 40;
 
-/// Starts three nodes with a strict keyspace whose newest values are only on n1 and n2. Leaves n1
-/// and n3 down.
+/// Starts a three-node cluster with a strict keyspace, and writes its latest values to n1 and n2
+/// only. On return, n1 and n3 are down.
 fn start_with_values_on_two_nodes() -> Cluster {
     // Periodic anti-entropy is off, so only data-loss recovery makes n2 synchronize.
     let mut cluster = start_without_anti_entropy();
@@ -34,9 +34,11 @@ fn get(cluster: &Cluster, via: usize, i: usize) -> (Option<i32>, Vec<u8>) {
     (got.status.code(), got.stdout)
 }
 
-/// Starts n2 on its remaining data together with n3, which missed the newest values, and asserts
-/// that no get returns a stale or missing value. Then restarts n1, which has the values, and checks
-/// that n2 recovers.
+/// Asserts that n2 serves no stale or missing values after losing data, and that it eventually
+/// recovers.
+///
+/// First starts n2 and n3, neither of which has the latest values, and checks every read. Then
+/// starts n1, which has the latest values, and waits for n2 to catch up.
 fn assert_no_stale_reads_until_recovered(cluster: &mut Cluster) {
     cluster.nodes[2].start();
     cluster.nodes[1].start();
@@ -171,8 +173,8 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
     assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
-/// Wipes n2 and leaves it as the only running node, after it has received the cluster layout but
-/// before it has recovered `k`.
+/// Wipes n2's data and stops all other nodes. On return, n2 has received the cluster layout but has
+/// not yet recovered the key `k`.
 fn wipe_and_isolate_n2(cluster: &mut Cluster) {
     for node in [0, 2] {
         assert!(cluster.nodes[node].stop().success());
@@ -191,7 +193,8 @@ fn wipe_and_isolate_n2(cluster: &mut Cluster) {
     });
 }
 
-/// Writes through n2 once it has detected that the other nodes are down.
+/// Writes the key `k` through n2 with W = 1, retrying until n2 has detected that the other nodes
+/// are down.
 fn put_on_n2_only(cluster: &Cluster, value: &str) {
     eventually("n2 to accept a write alone", || {
         let put = ["put", "k", value, "--blind", "--w", "1"];
@@ -210,8 +213,8 @@ fn start_without_anti_entropy() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
 
-/// Guards against riak_kv#679: a coordinator that lost its copy reuses a dot, so the new write
-/// looks already seen and every replica drops it.
+/// Guards against the bug described in riak_kv#679. If a coordinator that lost its data reused a
+/// dot, every replica would treat the new write as already seen and discard it.
 #[test]
 fn a_wiped_coordinator_reuses_no_causal_history() {
     let mut cluster = start_without_anti_entropy();
@@ -232,8 +235,8 @@ fn a_wiped_coordinator_reuses_no_causal_history() {
     }
 }
 
-/// A tombstone that other replicas still have must not cover a new value from a coordinator that
-/// lost that tombstone.
+/// A coordinator loses a key's tombstone and then recreates the key. The copies of the tombstone on
+/// the other replicas must not delete the new value.
 #[test]
 fn tombstone_on_other_replicas_does_not_cover_a_recreated_key() {
     let mut cluster = start_without_anti_entropy();
@@ -247,8 +250,8 @@ fn tombstone_on_other_replicas_does_not_cover_a_recreated_key() {
     }
 }
 
-/// The sibling limit must be checked against a complete copy. A replica that lost data must not
-/// accept a put that a complete replica would reject.
+/// The sibling limit must be checked against a complete copy of the key. A replica that has lost
+/// data must not accept a put that an up-to-date replica would reject.
 #[test]
 fn replica_that_lost_data_does_not_bypass_the_sibling_limit() {
     let mut cluster = start_without_anti_entropy();

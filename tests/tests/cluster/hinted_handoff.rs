@@ -1,4 +1,5 @@
-//! Hinted handoff: writes reach a node that was down, without read repair.
+//! Tests that hinted handoff delivers missed writes to a restarted node without the help of read
+//! repair.
 
 use futures_util::future::join_all;
 use proto::v1::{GetClusterRequest, LocateRequest, PutRequest};
@@ -14,7 +15,8 @@ fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
     listed["data"].as_array().unwrap().clone()
 }
 
-/// Returns the number of hints that the node at `position` reports for `target`.
+/// Returns the number of hints that the node at index `position` stores for the node named
+/// `target`.
 fn pending_hints(cluster: &Cluster, position: usize, target: &str) -> u64 {
     let name = format!("n{}", position + 1);
     let hints = hints(cluster, position);
@@ -29,8 +31,8 @@ fn lag(cluster: &Cluster) -> serde_json::Value {
     shown["data"]["lag"].clone()
 }
 
-/// Returns the number of keys that n3 is missing according to `ring show`, summed over all
-/// partitions, and whether the lag of every partition is known.
+/// Returns n3's replication lag according to `kvctl ring show`: the total number of keys that n3 is
+/// missing, and whether the lag is known for every partition.
 fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
     let shown = run_ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
@@ -42,7 +44,7 @@ fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
     (keys, of.iter().all(|replica| replica["lag_known"] == true))
 }
 
-/// Finds a key whose primary replicas are exactly the nodes with these indexes.
+/// Returns a key whose primary replicas are exactly the nodes at the indexes in `primaries`.
 fn find_key_on(cluster: &Cluster, primaries: &[usize]) -> String {
     let client = cluster.client(primaries[0]);
     let mut expected_names: Vec<String> =

@@ -1,4 +1,5 @@
-//! Tests when a restarted node keeps its incarnation, with real processes and data directories.
+//! Tests the conditions under which a restarted node keeps its incarnation. The tests use real
+//! processes and data directories.
 
 use std::path::Path;
 use tests::eventually;
@@ -11,7 +12,8 @@ fn incarnation(cluster: &Cluster, node: &str) -> String {
     shown["data"]["stats"]["incarnation"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Stops node `position` cleanly, calls `meanwhile` on its data directory, and starts it again.
+/// Stops the node at index `position` cleanly, calls `while_stopped` with its data directory, and
+/// starts the node again.
 fn restart(cluster: &mut Cluster, position: usize, meanwhile: impl FnOnce(&Path)) {
     assert!(cluster.nodes[position].stop().success());
     meanwhile(&cluster.nodes[position].data_dir.clone());

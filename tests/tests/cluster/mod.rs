@@ -1,4 +1,4 @@
-//! Replication, repair, topology changes and upgrades.
+//! End-to-end tests of replication, repair, topology changes and upgrades.
 
 mod anti_entropy;
 mod background_traffic;

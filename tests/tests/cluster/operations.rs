@@ -1,4 +1,4 @@
-//! Safety checks, forced removals and rolling restarts, as an operator performs them.
+//! Tests for operator workflows: safety checks, forced removals and rolling restarts.
 
 use proto::token::Token;
 use proto::v1::{EventsRequest, GetLayoutRequest, LayoutView, NodeEvents};
@@ -13,7 +13,7 @@ use tests::topology::wait_until_settled;
 
 const KEYS: usize = 40;
 
-/// Disables anti-entropy, so that it cannot repair the writes that a node missed.
+/// Disables anti-entropy on a node, so that missed writes are not repaired in the background.
 fn disable_repair(node: &mut Node) {
     node.env.push(("KVD_REPAIR_EVERY", "off".into()));
 }
@@ -44,7 +44,7 @@ fn events_are_collected_from_every_node_with_an_error_for_a_down_node() {
     assert!(later[0].events.iter().all(|event| event.seq > down.seq), "{later:?}");
 }
 
-/// Asserts that a command exited with this code.
+/// Asserts that a command exited with `code`.
 fn assert_exit_code(output: &Output, code: i32) {
     let printed = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{}", printed());
@@ -66,7 +66,7 @@ fn layout(cluster: &Cluster, via: usize) -> LayoutView {
     view.unwrap().into_inner()
 }
 
-/// Returns the replica names of each partition.
+/// Returns the names of each partition's replicas for replication factor `n`.
 fn partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
     let table = layout.tables.iter().find(|table| table.n == n).unwrap();
     let name = |slot: &u32| layout.members[*slot as usize].name.as_str();
@@ -87,7 +87,8 @@ fn shell(dir: &Path, command: &str) -> Output {
     bash.env("PATH", format!("{path}:/usr/bin:/bin")).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Extracts the commands that kvctl suggested, either on a `try` line or after a colon.
+/// Extracts the commands that kvctl suggested on standard error. A suggestion appears either on a
+/// `try` line or after a colon.
 fn suggested_commands(output: &Output) -> Vec<String> {
     let command = |line: &str| {
         let tried = line.strip_prefix("  try    ").map(str::to_owned);
@@ -230,8 +231,8 @@ fn balanced_cluster_plans_no_transfers_and_changes_can_be_undone() {
 
 // === safety checks ===
 
-/// Recomputes the reported safety of stopping each node and of each quorum from the replica table,
-/// and verifies it with real requests.
+/// Checks the safe-to-stop and quorum availability reports in two ways: against values computed
+/// from the replica table, and against the results of real requests.
 #[test]
 fn safe_to_stop_and_quorum_predictions_match_actual_behavior() {
     let mut cluster = Cluster::start(5);
@@ -341,7 +342,8 @@ fn documented_restart() -> String {
     blocks.find(|block| block.contains("systemctl restart kvd")).unwrap().to_owned()
 }
 
-/// A fake `ssh` that asks this test to restart the node, and fails if any node is already down.
+/// A fake `ssh` script that asks the test to restart the given node. The script fails if any node
+/// is already down.
 const FAKE_SSH: &str = r#"#!/bin/bash
 for at in ${KVCTL_ENDPOINTS//,/ }; do (exec 3<>"/dev/tcp/${at/://}") || exit 1; done
 echo "$1" > asked && read -r _ < answered
@@ -400,7 +402,7 @@ fn documented_rolling_restart_fails_no_request() {
 
 // === removing dead nodes ===
 
-/// Finds a key whose two replicas are these nodes.
+/// Returns a key in `keyspace` whose replicas are exactly the two given nodes.
 fn find_key_on(cluster: &Cluster, via: usize, keyspace: &str, nodes: [&str; 2]) -> String {
     let layout = layout(cluster, via);
     let rows = partition_replicas(&layout, 2);

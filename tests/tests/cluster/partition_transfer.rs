@@ -1,4 +1,4 @@
-//! A partition transfer whose source or target is killed between two pages.
+//! Tests that a partition transfer resumes after its source or target is killed between two pages.
 
 use proto::client::Client;
 use proto::token::Token;
@@ -7,18 +7,19 @@ use tests::process::{Cluster, run_ok};
 use tests::topology::{apply_changes, layout, op_status, set_quorum, throttle, wait_until_done};
 use tests::{eventually, random_bytes};
 
-/// The number of value bytes after which a transfer page ends.
+/// The size of a transfer page. A page ends once its values reach this many bytes.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 
-/// The number of keys. They are all in one partition and fill six pages.
+/// The number of test keys. All of them belong to one partition, and together they fill six
+/// transfer pages.
 const KEYS: usize = 60;
 const VALUE_BYTES: usize = 200_000;
 
-/// The transfer rate in bytes per second, at which a full page takes over 4 s. Progress is
-/// persisted every 2 s, so all pages but the newest are recorded.
+/// A throttled transfer rate, in bytes per second, at which one page takes about 4 seconds.
+/// Progress is persisted every 2 seconds, so only the most recent page can be unrecorded.
 const SLOW_TRANSFER_RATE: u64 = PAGE_BYTES / 4;
 
-/// Returns keys that all belong to one partition.
+/// Returns `KEY_COUNT` keys that belong to `partition`.
 fn keys_in_partition(partition: u32, bits: u32) -> Vec<String> {
     let all = (0..).map(|i| format!("key-{i}"));
     let there = all.filter(|key| Token::of(key.as_bytes()).partition(bits) == partition);
@@ -32,8 +33,8 @@ fn owner(layout: &LayoutView, partition: u32) -> usize {
     usize::from(name == "n2")
 }
 
-/// Returns the bytes of this partition that its new replica has fetched, or `None` if it is not
-/// being transferred.
+/// Returns the number of bytes of `partition` that the new replica has fetched so far, or `None` if
+/// the partition is not being transferred.
 fn fetched_bytes(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Option<u64> {
     let op = op_status(cluster, client, id)?;
     let mut moving = op.pairs.iter().flat_map(|pair| &pair.moving);

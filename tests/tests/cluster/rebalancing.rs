@@ -1,4 +1,4 @@
-//! Adding, removing, replacing and reweighting nodes under load.
+//! Tests for adding, removing, replacing and reweighting nodes under load.
 
 use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
@@ -74,7 +74,8 @@ fn dead_node_can_be_replaced_under_load() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// The replaced node is drained. Clients keep trying it, and their retry succeeds on the next node.
+/// The node that is being replaced is drained. Clients keep sending requests to it, and succeed
+/// when they retry on the next node.
 #[test(long)]
 fn live_node_is_replaced_and_exits() {
     let mut scenario = Scenario::start(4);
@@ -104,8 +105,8 @@ fn quorums_can_be_changed_under_load() {
     change_quorums_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
 }
 
-/// A put that waits for all replicas reaches them at different times. Until it is acknowledged, a
-/// get from one replica may miss a value that a get from another returned.
+/// With R = 1 and W = 3, reads are not monotonic while a put is in flight. The put reaches the
+/// replicas at different times, so one get may miss a value that an earlier get has returned.
 #[test(long)]
 fn read_quorum_is_lowered_to_one_and_restored_under_load() {
     let scenario =
@@ -137,8 +138,8 @@ fn replication_factor_is_raised_and_lowered_under_load() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes a
-/// while.
+/// Starts a scenario in which rebalancing is slow enough to interrupt, by loading data and
+/// throttling transfers.
 fn start_throttled_scenario(nodes: usize) -> Scenario {
     let scenario = Scenario::start_with(nodes, |options| LoadOptions {
         keys: size(160, 400),
@@ -151,13 +152,14 @@ fn start_throttled_scenario(nodes: usize) -> Scenario {
     scenario
 }
 
-/// Returns a per-node transfer rate, in bytes per second, at which a few hundred keys take about
-/// ten seconds.
+/// Returns a throttled per-node transfer rate, in bytes per second. At this rate, transferring a
+/// few hundred keys takes about ten seconds.
 fn slow_rate() -> u64 {
     size(128, 256) * 1024
 }
 
-/// Kills and restarts a node at 0%, 25%, 50%, 75% and 100% of an operation's progress.
+/// Kills and restarts the node `victim` when the operation `op` reaches 0%, 25%, 50%, 75% and 100%
+/// progress.
 fn kill_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
     let at = scenario.cluster.nodes.iter().position(|node| node.name == victim).unwrap();
     // Poll through a node that stays up.
@@ -187,8 +189,8 @@ fn join_survives_killing_the_new_node_at_every_stage() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// A joining node that was down during rebalancing has many transfers whose planned sources are
-/// outdated. They must not block the transfers that can proceed.
+/// If a joining node is down during rebalancing, the planned sources of many of its transfers
+/// become outdated. The outdated transfers must not block the remaining ones.
 #[test(long)]
 fn join_completes_after_the_new_node_was_down() {
     let mut scenario = start_throttled_scenario(3);
@@ -257,8 +259,8 @@ fn operation_can_be_paused_and_cancelled() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// Without any operator action, the node connects to its peers at their old addresses, and they
-/// learn its new one.
+/// The node needs no operator action. It connects to its peers, whose addresses have not changed,
+/// and the peers learn its new address from those connections.
 #[test(long)]
 fn node_restarted_at_a_new_address_announces_it() {
     let mut cluster = Cluster::start(3);
@@ -369,7 +371,8 @@ fn concurrently_applied_plans_are_never_silently_dropped() {
     scenario.finish();
 }
 
-/// Waits until two nodes have the same settled layout and it satisfies `predicate`.
+/// Waits until two nodes report the same layout, the layout satisfies `predicate`, and no operation
+/// is in progress.
 fn wait_for_agreed_layout(
     scenario: &Scenario,
     one: &Client,

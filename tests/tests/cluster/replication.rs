@@ -1,4 +1,4 @@
-//! Reads and writes on clusters of three and five nodes, also while nodes are down.
+//! Tests for reads and writes on three-node and five-node clusters, with and without node failures.
 
 use bytes::Bytes;
 use proto::error::detail;
@@ -15,8 +15,8 @@ use tests::topology::assert_exit_code;
 use tests::{WAIT_TIMEOUT, eventually, random_bytes, try_three_times};
 use tonic::{Code, Status};
 
-/// Creates a directory tree with files of many sizes, and with names that are awkward in shells and
-/// tables.
+/// Creates a directory tree of files with varied sizes and with names that contain spaces and
+/// non-ASCII characters. Returns the contents of each file, keyed by relative path.
 fn make_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
     let mut tree = BTreeMap::new();
     for i in 0..files {
@@ -539,7 +539,7 @@ fn grpc_health_reports_serving_status_and_streams_every_change() {
     assert!(cluster.nodes[0].wait_for_exit().success());
 }
 
-/// Lists the services that one version of the reflection service reports.
+/// Lists the gRPC services through the given version of the reflection API.
 macro_rules! services {
     ($version:ident, $channel:expr) => {{
         use tonic_reflection::pb::$version::server_reflection_client::ServerReflectionClient;

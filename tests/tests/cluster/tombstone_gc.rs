@@ -1,11 +1,11 @@
-//! Tombstone garbage collection.
+//! Tests for tombstone garbage collection.
 
 use serde_json::Value;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
 
-/// Starts nodes that scan for tombstones every second and collect them after a grace period of one
-/// second, so that tests need not wait for minutes.
+/// Starts a cluster that scans for tombstones every second and has a one-second grace period, so
+/// that tests finish quickly. `repair_every` is the anti-entropy interval.
 fn start(nodes: usize, repair_every: &str) -> Cluster {
     Cluster::start_with(nodes, |node| {
         node.env =
@@ -24,8 +24,8 @@ fn counter(of: &Value, name: &str) -> u64 {
     of[name].as_str().unwrap().parse().unwrap()
 }
 
-/// Triggers two more collection passes on every node, waits for them to finish, and returns the
-/// status.
+/// Runs two tombstone collection passes on every node, and returns each node's status after the
+/// second pass.
 fn run_two_gc_passes(cluster: &Cluster) -> Vec<Value> {
     let ended =
         |status: &[Value]| status.iter().map(|it| it["ended_at"].clone()).collect::<Vec<_>>();
@@ -40,7 +40,7 @@ fn run_two_gc_passes(cluster: &Cluster) -> Vec<Value> {
     gc_status(cluster)
 }
 
-/// Waits until no node has any record of these keys.
+/// Waits until no node stores a value or tombstone for any of `keys`.
 fn wait_until_collected(cluster: &Cluster, keys: &[String]) {
     let nodes: Vec<String> = (1..=cluster.nodes.len()).map(|i| format!("n{i}")).collect();
     let held =
@@ -134,8 +134,8 @@ fn stale_node_never_resurrects_a_deleted_key() {
     }
 }
 
-/// Triggers a collection pass on n1 and n2 while n3 is down, and returns the errors that they
-/// report.
+/// Triggers a tombstone collection pass on n1 and n2, and returns the error that each node reports.
+/// n3 must be down.
 fn blocked_gc_errors(cluster: &Cluster) -> Vec<String> {
     ["n1", "n2"]
         .map(|name| {

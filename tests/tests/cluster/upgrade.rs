@@ -1,6 +1,8 @@
-//! Mixed-version clusters. `KVD_OLD` is the path of a released `kvd`, which `.ci/release` builds,
-//! and `KVD_OLD_LEVEL` is its protocol level (default 2). Without them, `--protocol-level-max`
-//! simulates an older build.
+//! Tests for upgrades and mixed-version clusters.
+//!
+//! `KVD_OLD` is the path of a released `kvd` binary, which `.ci/release` builds. `KVD_OLD_LEVEL` is
+//! that release's protocol level and defaults to 2. If these variables are unset, the tests
+//! simulate an older build with `--protocol-level-max`.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -18,7 +20,8 @@ use tests::requirements::{Requirement, UnmetRequirement, old_release};
 use tests::topology::{assert_exit_code, json};
 use tests::{check, eventually};
 
-/// An earlier release at protocol level 2 or above. Level 1 has neither counters nor TTLs.
+/// The requirement that the old release supports protocol level 2 or higher. Level 1 supports
+/// neither counters nor TTLs.
 const LEVEL_2: Requirement = Requirement {
     name: "a release with counters",
     probe: || {
@@ -28,15 +31,16 @@ const LEVEL_2: Requirement = Requirement {
     },
 };
 
-/// Returns the protocol level of the release in `KVD_OLD`.
+/// Returns the protocol level of the release that `KVD_OLD` points to.
 fn released_level() -> u64 {
     std::env::var("KVD_OLD_LEVEL").map_or(2, |level| level.parse().unwrap())
 }
 
-/// A cluster of three nodes, each of which runs the old or the new release.
+/// A three-node cluster in which each node runs either the old or the new release.
 struct MixedCluster {
     dir: tempfile::TempDir,
-    /// The nodes' names, addresses and directories. Their processes are in `running`.
+    /// The name, address and data directory of each node. The node processes are stored separately
+    /// in `running`.
     nodes: Vec<Node>,
     running: Vec<Child>,
 }
@@ -54,8 +58,8 @@ impl Drop for MixedCluster {
 }
 
 impl MixedCluster {
-    /// Starts each node with its binary, and initializes the cluster through the node at index
-    /// `first`.
+    /// Starts one node for each entry in `binaries`, and initializes the cluster through the node
+    /// at index `first`.
     fn start(binaries: [&Path; 3], first: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let nodes: Vec<Node> =
@@ -84,7 +88,8 @@ impl MixedCluster {
         eventually("the node to stop", || child.try_wait().unwrap())
     }
 
-    /// Restarts a node with another binary, following the steps in docs/operations/upgrades.md.
+    /// Restarts the node at index `at` with the binary `kvd`, following the procedure in
+    /// docs/operations/upgrades.md.
     fn restart(&mut self, at: usize, kvd: &Path) {
         let name = self.nodes[at].name.clone();
         let safe = format!("safe-to-stop:{name}");
@@ -105,8 +110,8 @@ fn spawn(kvd: &Path, node: &Node) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
-/// Returns whether `log` reports that the data directory's format is unsupported. The wording
-/// depends on the release.
+/// Returns whether `log` reports an unsupported data directory format. Accepts the wording of both
+/// old and new releases.
 fn rejects_format(log: &str, format: u32) -> bool {
     log.contains(&format!("has format version {format}"))
         || log.contains(&format!("has format {format}"))
@@ -173,11 +178,11 @@ fn mixed_version_cluster_can_be_initialized_through_any_node() {
 
 const NEWEST_LEVEL: u64 = proto::build::PROTOCOL_LEVEL as u64;
 
-/// The build that a node runs.
+/// The kvd build that a node runs.
 #[derive(Clone, Copy)]
 enum Build<'a> {
     Current,
-    /// This build, capped at a lower protocol level.
+    /// The current build, capped at a lower protocol level.
     Capped(u64),
     Released(&'a Path),
 }
@@ -205,7 +210,8 @@ impl Build<'_> {
         node.start();
     }
 
-    /// Starts a blank node and returns `NAME=ADDRESS`.
+    /// Starts an uninitialized node with this build, and returns its `NAME=ADDRESS` argument for
+    /// kvctl.
     fn start_blank(self, cluster: &mut Cluster, name: &str) -> String {
         let mut node = Node::new(cluster.dir(), name);
         self.install(&mut node);
@@ -244,7 +250,8 @@ fn assert_refused(kvctl: Kvctl, reason: &str) {
     assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
 }
 
-/// Upgrades a cluster from `older`, which is at level 2 or above, with rollbacks before and after activation.
+/// Upgrades a cluster from `older` to the current build, and tests rolling back both before and
+/// after the new protocol level is activated. `older` must support level 2 or higher.
 fn upgrade_with_rollbacks(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let (all, old) = (["n1", "n2", "n3"], older.level());
@@ -409,8 +416,8 @@ fn every_program_reports_its_protocol_level() {
     }
 }
 
-/// Writes counters, touched values and contexts with `older`, and uses them at every stage of a rolling
-/// upgrade.
+/// Creates counters, touched values and causal contexts on the `older` build, and checks that they
+/// keep working at every stage of a rolling upgrade.
 fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
@@ -538,8 +545,8 @@ fn unpack(from: &Path, to: &Path) {
     }
 }
 
-/// The node that wrote the sample was killed: `flushed` keys are in its database, and `logged` keys
-/// only in its WAL.
+/// The fixture comes from a node that was killed. Keys with the `flushed` prefix are in its
+/// database, and keys with the `logged` prefix are only in its WAL.
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
     let sample = tests::sources::root().join("kvd/tests/released/keyspaces");

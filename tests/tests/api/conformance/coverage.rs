@@ -1,4 +1,5 @@
-//! Tracks the specification table cells and feature pairs that a run has not yet exercised.
+//! Coverage tracking for the conformance test. Records which cells of the specification's tables,
+//! and which pairs of features, have not been tested yet.
 
 use super::spec::Spec;
 use super::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
@@ -17,13 +18,15 @@ enum Feature {
     Option(Opt),
 }
 
-/// An operation through one transport in a kind of keyspace, alone or with an option.
+/// A cell of the specification's tables: a combination of operation, transport, keyspace kind and
+/// at most one option.
 type Cell = (Op, Transport, Kind, Option<Opt>);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Coverage {
     pairs: BTreeSet<(Feature, Feature)>,
-    /// The untested cells, each mapped to whether the specification supports it.
+    /// The cells that have not been tested yet. The value is true if the specification supports the
+    /// combination.
     cells: BTreeMap<Cell, bool>,
 }
 
@@ -51,14 +54,15 @@ impl Coverage {
         self.pairs.is_empty() && self.cells.is_empty()
     }
 
-    /// Returns the number of untested combinations that the step contains.
+    /// Returns the number of untested combinations that `step` would cover.
     pub(crate) fn gain(&self, keyspace: &Keyspace, step: &Step) -> usize {
         let (pairs, cells) = combinations(keyspace, step);
         pairs.iter().filter(|pair| self.pairs.contains(pair)).count()
             + cells.iter().filter(|cell| self.is_covered_by(cell, step, None)).count()
     }
 
-    /// Marks the combinations in a step as tested. `has_succeeded` is `None` for a planned step.
+    /// Marks the combinations in `step` as tested. `has_succeeded` is `None` if the step is only
+    /// planned and has not run yet.
     pub(crate) fn record(&mut self, keyspace: &Keyspace, step: &Step, has_succeeded: Option<bool>) {
         let (pairs, cells) = combinations(keyspace, step);
         pairs.iter().for_each(|pair| _ = self.pairs.remove(pair));
@@ -69,9 +73,10 @@ impl Coverage {
         }
     }
 
-    /// Returns whether a step covers a cell. A supported cell needs a request that succeeds. A
-    /// rejected cell needs a request with no other option, because any other option could be the
-    /// reason for the rejection.
+    /// Returns whether `step` covers `cell`.
+    ///
+    /// If the specification supports the cell, the request must succeed. Otherwise, the request
+    /// must have no other option, because another option could be the reason for the rejection.
     fn is_covered_by(&self, cell: &Cell, step: &Step, has_succeeded: Option<bool>) -> bool {
         self.cells.get(cell).is_some_and(|is_supported| match is_supported {
             true => has_succeeded != Some(false),

@@ -1,4 +1,4 @@
-//! Seeded generation of steps.
+//! Generates random test steps from a seed.
 
 use super::coverage::Coverage;
 use super::spec::Spec;
@@ -10,7 +10,8 @@ use tests::rng::Rng;
 
 const SEQUENCE_STEPS: usize = 40;
 
-/// The relative frequency of each operation. Operations that start a process or wait are rare.
+/// The relative frequency of each operation. Slow operations, which spawn a process or wait, have
+/// low weights.
 const WEIGHTS: [(Op, usize); 17] = [
     (Op::Get, 3000),
     (Op::Head, 800),
@@ -38,8 +39,8 @@ pub(crate) struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// Generates a random sequence. While combinations remain untested, some of its steps target
-    /// them.
+    /// Generates a random sequence of steps. Until coverage is complete, some steps are chosen to
+    /// cover untested combinations.
     pub(crate) fn sequence(&mut self, coverage: &Coverage) -> Vec<Step> {
         let mut planned = coverage.clone();
         let step = |_| {
@@ -58,7 +59,7 @@ impl Generator<'_> {
         (0..SEQUENCE_STEPS).map(step).collect()
     }
 
-    /// Draws a step uniformly from all combinations.
+    /// Generates a step by sampling operations, transports and options uniformly.
     fn any_step(&mut self) -> Step {
         let op = self.pick(&Op::SPECIFIED);
         let transport = self.pick(&self.spec.transports(op));
@@ -92,8 +93,8 @@ impl Generator<'_> {
         self.step(op, transport, 1)
     }
 
-    /// Generates a step. `invalid_percent` is the probability of including each option that the
-    /// specification rejects.
+    /// Generates a step for `op`. Each option that the specification rejects is included with a
+    /// probability of `invalid_percent` percent.
     fn step(&mut self, op: Op, transport: Transport, invalid_percent: u8) -> Step {
         let mut settings = Vec::new();
         for option in Opt::ALL {

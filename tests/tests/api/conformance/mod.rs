@@ -15,7 +15,8 @@ mod sequential;
 mod spec;
 mod step;
 
-/// Reads the size of a run from an environment variable.
+/// Reads the size of a test run from the environment variable `variable`. Returns `default` if the
+/// variable is unset.
 fn run_size(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |size| size.parse().unwrap())
 }

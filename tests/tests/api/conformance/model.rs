@@ -1,7 +1,9 @@
-//! The reference model of one key, written from docs/reference/semantics.md. It shares no code with kvd.
+//! A reference model of a single key, based on docs/reference/semantics.md. The model shares no
+//! code with kvd.
 //!
-//! Where the specification leaves a choice, such as whether a tombstone has been collected yet, the
-//! model returns every permitted transition. The runner keeps those that match the cluster.
+//! The specification sometimes permits several behaviours. For example, a tombstone may or may not
+//! have been collected yet. In such cases the model returns every permitted transition, and the
+//! runner keeps the transitions that match the cluster's response.
 
 use super::request::{
     Action, Condition, Context, ObservedWrites, Request, Response, Status, Value, WriteId,
@@ -16,27 +18,30 @@ use std::ops::RangeInclusive;
 /// The error codes for an unsupported option or operation.
 const UNSUPPORTED: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
 
-/// The maximum length of the text form of a context for a key with one value.
+/// The maximum length, in characters, of the causal context of a key that has a single value.
 const CONTEXT_CHARS_MAX: usize = 511;
 
-/// A request ID and the index of the item in its request.
+/// A request ID, paired with the index of an item within that request.
 type RequestId = (u128, usize);
 
 #[derive(Clone, PartialEq, Debug)]
 struct Version {
     write: WriteId,
     bytes: Bytes,
-    /// The expiry time. It is a range until the cluster first reports the exact time, and `0..=0`
-    /// means no expiry.
+    /// The range of possible expiry times. The range narrows to a single time once the cluster has
+    /// reported it. `0..=0` means that the value never expires.
     expires_at_ms: RangeInclusive<u64>,
-    /// The TTL. It is a range because a restored value keeps its remaining time.
+    /// The range of possible TTLs. A restored value keeps its remaining TTL, which is not known
+    /// exactly.
     ttl_ms: RangeInclusive<u64>,
     request: Option<RequestId>,
     /// The value's dot, which is unknown until the cluster first reports it.
     dot: Option<(u64, u64)>,
-    /// Whether a bulk command may have kept an equal value instead of rewriting it.
+    /// Whether a bulk command may have skipped this write because the key already held an equal
+    /// value.
     may_be_kept: bool,
-    /// The increments and adopted values of a counter in a siblings keyspace. Empty otherwise.
+    /// The parts of a counter in a siblings keyspace: its increments, and any numeric values that
+    /// were merged into it. Empty if the value is not such a counter.
     parts: Vec<Part>,
 }
 
@@ -44,7 +49,8 @@ struct Version {
 struct Part {
     write: WriteId,
     amount: i64,
-    /// The ID of the put that wrote an adopted value.
+    /// The request ID of the put that wrote this part, if the part was a numeric value before it
+    /// was merged into the counter.
     request: Option<RequestId>,
 }
 
@@ -53,7 +59,8 @@ impl Version {
         !self.parts.is_empty()
     }
 
-    /// Returns the value's contribution to a counter, if it is a number.
+    /// Returns the parts that this value would contribute to a counter, or `None` if the value is
+    /// not a number.
     fn as_parts(&self) -> Option<Vec<Part>> {
         match self.is_counter() {
             true => Some(self.parts.clone()),
@@ -65,7 +72,7 @@ impl Version {
         }
     }
 
-    /// Returns a counter with these parts and the same expiry.
+    /// Returns a counter that consists of `parts` and has the same expiry as this value.
     fn with_parts(&self, parts: Vec<Part>) -> Self {
         let bytes = parts.iter().map(|part| part.amount).sum::<i64>().to_string().into();
         Self { bytes, parts, dot: None, request: None, ..self.clone() }
@@ -79,7 +86,8 @@ impl Version {
         }
     }
 
-    /// Returns the part of the value that survives a write with this context.
+    /// Returns what remains of this value after a write whose context covers `seen`, or `None` if
+    /// the write replaces the whole value.
     fn remainder_after(&self, seen: &ObservedWrites) -> Option<Self> {
         if !self.writes().iter().any(|write| seen.values.contains(write)) {
             return Some(self.clone());
@@ -89,7 +97,7 @@ impl Version {
         (!parts.is_empty()).then(|| self.with_parts(parts))
     }
 
-    /// Merges two values into one that has the later expiry.
+    /// Merges this value with `other`, keeping the later of the two expiry times.
     fn merged(self, other: Self) -> Self {
         let later = |a: &RangeInclusive<u64>, b: &RangeInclusive<u64>| match (a.end(), b.end()) {
             (0, _) | (_, 0) => 0..=0,
@@ -112,8 +120,7 @@ enum WriteOutcome {
 pub(crate) struct State {
     values: Vec<Version>,
     last_write: WriteId,
-    /// The revision of the last write, once it is known. `revision_max` is the highest revision
-    /// seen.
+    /// The revision of the last write, or `None` until the cluster has reported it.
     revision: Option<u64>,
     revision_max: u64,
     history: Vec<(RequestId, WriteOutcome)>,
@@ -121,11 +128,11 @@ pub(crate) struct State {
     is_blank: bool,
     has_collected_writes: bool,
     last_write_ms: u64,
-    /// The context that a get returns.
+    /// The causal context that a get of this key returns.
     etag: Bytes,
 }
 
-/// A permitted response to one item.
+/// A response that the specification permits for one request item.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Expected {
     status: Status,
@@ -133,7 +140,7 @@ pub(crate) struct Expected {
     is_read: bool,
     sum: Option<i64>,
     revision: Revision,
-    /// The meaning of the context in the response, if the model tracks it.
+    /// The writes that the response's context covers, or `None` if the model does not track them.
     pub(crate) seen: Option<ObservedWrites>,
 }
 
@@ -145,7 +152,7 @@ enum Revision {
     None,
 }
 
-/// One item of a request that the cluster has executed.
+/// A single item of an executed request, with the information that the model needs to evaluate it.
 pub(crate) struct Call<'a> {
     pub(crate) spec: &'a Spec,
     pub(crate) keyspace: &'a Keyspace,
@@ -199,8 +206,8 @@ impl Call<'_> {
         }
     }
 
-    /// Returns the error codes for all problems with the request that do not depend on the key's
-    /// state.
+    /// Validates the request without regard to the key's state, and returns the error code of each
+    /// violation.
     fn violations(&self) -> Vec<&'static str> {
         let Self { spec, keyspace, request, .. } = self;
         let (op, is_http) = (request.op, request.transport == Transport::Http);
@@ -248,12 +255,12 @@ impl State {
         others.into_iter().chain(empty.into_iter().reduce(Version::merged)).collect()
     }
 
-    /// Returns the maximum length of the text form of a context in a response.
+    /// Returns the maximum length, in characters, of a causal context for this key.
     pub(crate) fn context_chars_max(&self) -> usize {
         CONTEXT_CHARS_MAX * self.values.len().max(1)
     }
 
-    /// Returns the values and their expiry times, as a dump or a backup must save them.
+    /// Returns the values and expiry times that a dump or backup of this key must contain.
     pub(crate) fn snapshot(&self) -> Vec<(Bytes, u64)> {
         self.visible_values()
             .iter()
@@ -267,13 +274,13 @@ impl State {
         ObservedWrites { values, version: Some(self.last_write) }
     }
 
-    /// Expires the values that have the short TTL.
+    /// Removes the values whose TTL is `SHORT_TTL_MS`, to model their expiry.
     pub(crate) fn expire(&mut self) {
         self.values.retain(|version| *version.ttl_ms.end() != SHORT_TTL_MS);
         (self.last_write, self.revision) = (self.last_write + 1, None);
     }
 
-    /// Returns every permitted response with its next state.
+    /// Returns every permitted response to `call`, each paired with the resulting state.
     pub(crate) fn transitions(&self, call: &Call) -> Vec<Transition> {
         let mut all = self.apply(call);
         if !self.has_value() && call.times.end() - self.last_write_ms >= GC_AFTER_MS {
@@ -331,7 +338,7 @@ impl State {
         self.respond_with(Status::Rejected(vec![code]))
     }
 
-    /// Returns the transition for a write that leaves exactly these values.
+    /// Returns the transition for a write that replaces all of the key's values with `values`.
     fn replace_values(&self, call: &Call, values: Vec<Version>) -> Transition {
         let next = Self {
             values,
@@ -365,7 +372,7 @@ impl State {
         }
     }
 
-    /// Models a touch. It changes only the expiry, so earlier contexts still cover the value.
+    /// Models a touch. A touch changes only the expiry, so earlier contexts still cover the value.
     fn touch(&self, call: &Call) -> Transition {
         let Version { expires_at_ms, ttl_ms, .. } = call.version(&Bytes::new(), call.ttl_ms());
         let touched = |version: &Version| Version {
@@ -397,8 +404,8 @@ impl State {
         }
     }
 
-    /// Models a restore. Expiry times are sent as TTLs, so they may drift by the duration of the
-    /// command.
+    /// Models a restore. kvctl sends expiry times as TTLs, so an expiry time may drift by up to the
+    /// duration of the command.
     fn restore(&self, call: &Call, saved: &[(Bytes, u64)]) -> Vec<Transition> {
         let drift_ms = call.times.end() - call.times.start();
         let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {
@@ -468,8 +475,8 @@ impl State {
         self.history.extend(call.id().map(|id| (id, verdict)));
     }
 
-    /// Models an increment in a siblings keyspace. It merges all values into one counter, and its
-    /// TTL applies only if the key has no values.
+    /// Models an increment in a siblings keyspace. The increment merges all existing values into
+    /// one counter. The request's TTL applies only if the key has no values.
     fn add_to_counter(&self, call: &Call, by: i64) -> Transition {
         if self.recorded_outcome(call).is_some() {
             return (Expected { sum: self.sum(), ..Expected::default() }, self.clone());
@@ -542,8 +549,8 @@ impl State {
         }
     }
 
-    /// Returns the transition for a request with this outcome, whether it is a first attempt or a
-    /// retry.
+    /// Returns the transition that reports `outcome` to the client. The same transition applies to
+    /// first attempts and to retries.
     fn respond_with_outcome(&self, verdict: &WriteOutcome) -> Transition {
         let (sum, revision, seen) = match *verdict {
             WriteOutcome::Rejected(code) => return self.reject(code),
@@ -559,8 +566,8 @@ impl State {
         (Expected { sum, revision, seen: Some(seen), ..Expected::default() }, self.clone())
     }
 
-    /// Compares a response with the expected one, and learns the values that only the cluster can
-    /// choose. `self` is the state after the transition.
+    /// Returns whether `actual` matches `expected`, and records details that the server chooses,
+    /// such as the revision. `self` must be the state after the transition.
     pub(crate) fn accepts(&mut self, kind: Kind, expected: &Expected, actual: &Response) -> bool {
         match (&expected.status, &actual.status) {
             (Status::Rejected(allowed), Status::Rejected(codes)) => {
@@ -590,8 +597,8 @@ impl State {
         is_right
     }
 
-    /// Matches the expected values against a response, and returns the index in the response of
-    /// each one.
+    /// Matches the key's expected values against the values in `actual`. Returns the index of each
+    /// expected value in the response, or `None` if the values do not match.
     fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
         let shown = self.visible_values();
         if actual.is_lower_bound {
@@ -616,7 +623,8 @@ impl State {
         revisions.all(is_right).then_some(order)
     }
 
-    /// Compares the state with a read of all replicas, and learns the exact expiry times and dots.
+    /// Returns whether this state matches `actual`, a read from all replicas. On a match, records
+    /// the exact expiry times and dots.
     pub(crate) fn confirm(&mut self, kind: Kind, before: &Self, actual: &Response) -> bool {
         let Some(order) = self.accepts_values(kind, actual) else { return false };
         let (mut empty, mut others): (Vec<_>, Vec<_>) =
@@ -651,7 +659,8 @@ impl State {
     }
 }
 
-/// Narrows the expiry times of values that are returned as one, given the latest of them.
+/// Narrows the expiry ranges of concurrent empty values. The server returns such values as a single
+/// value and reports only their latest expiry time, `latest_ms`.
 fn learn_latest_expiry(versions: &mut [Version], latest_ms: u64) {
     let candidates = versions.iter().filter(|it| it.expires_at_ms.contains(&latest_ms)).count();
     for Version { expires_at_ms, .. } in versions {
@@ -666,8 +675,8 @@ fn number(bytes: &[u8]) -> Option<i64> {
     str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// Returns whether both IDs consist of the same client ID and a sequence number, and `later` is
-/// higher.
+/// Returns whether the request ID `later` supersedes `earlier`. This is the case if both have the
+/// same client ID and `later` has the higher sequence number.
 fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> bool {
     let Some((earlier, item)) = earlier else { return false };
     let digits = format!("{earlier:032x}").into_bytes();
@@ -675,7 +684,8 @@ fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> boo
     (later_item, item) == (0, 0) && later >> 64 == earlier >> 64 && later > earlier && !is_uuid_v7
 }
 
-/// Finds a one-to-one assignment of `right` to `left` in which every pair satisfies `fits`.
+/// Finds a one-to-one matching between `left` and `right` in which every pair satisfies `fits`.
+/// Returns the index in `right` for each element of `left`.
 fn find_matching<A, B>(
     left: &[A],
     right: &[B],

@@ -1,13 +1,13 @@
-//! Requests and responses in a form that does not depend on the transport.
+//! Transport-independent request and response types.
 
 use super::step::{ForeignHeader, KEYS, Op, Opt, Transport};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// Identifies a write in the model.
+/// The identifier of a write in the model.
 pub(crate) type WriteId = usize;
 
-/// A context from a response, together with its meaning in the model.
+/// A causal context from a response, together with the writes that it covers in the model.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct Context {
     pub(crate) bytes: Bytes,
@@ -17,9 +17,10 @@ pub(crate) struct Context {
 
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct ObservedWrites {
-    /// The values and increments that the client saw.
+    /// The IDs of the values and increments that the client observed.
     pub(crate) values: BTreeSet<WriteId>,
-    /// In a linearizable keyspace, the last write; 0 if there was none. `None` matches nothing.
+    /// The ID of the last write in a linearizable keyspace, or 0 if the key has never been written.
+    /// `None` does not match any version.
     pub(crate) version: Option<WriteId>,
 }
 
@@ -59,11 +60,11 @@ pub(crate) struct Request {
     pub(crate) transport: Transport,
     pub(crate) node: usize,
     pub(crate) keyspace: String,
-    /// The key group that belongs to this sequence.
+    /// The key group that contains all keys of the test sequence.
     pub(crate) group: String,
     pub(crate) items: Vec<Item>,
     pub(crate) options: Vec<Opt>,
-    /// The context and the condition apply to the first item only.
+    /// The causal context. Like `condition`, it applies only to the first item.
     pub(crate) context: Option<Context>,
     pub(crate) condition: Option<Condition>,
     pub(crate) ttl_ms: Option<u64>,
@@ -74,14 +75,14 @@ pub(crate) struct Request {
     pub(crate) strict: Option<bool>,
     pub(crate) header: Option<ForeignHeader>,
     pub(crate) page_size: u32,
-    /// Whether a list must be sorted by key.
+    /// Whether the results of a listing must be sorted by key.
     pub(crate) is_sorted: bool,
-    /// The output of an earlier dump, for a load.
+    /// The output of an earlier dump, used as the input of a load.
     pub(crate) dump: Option<Bytes>,
 }
 
 impl Request {
-    /// Returns the key of an item.
+    /// Returns the key name of the item at index `item`.
     pub(crate) fn key(&self, item: usize) -> String {
         key_name(&self.group, self.items[item].key)
     }
@@ -94,7 +95,7 @@ impl Request {
         names.sort();
         let is_unique = names.windows(2).all(|pair| pair[0] != pair[1]);
         if !is_in_order || !is_unique || !names.iter().all(|name| known.contains(name)) {
-            return Err(format!("unsorted, repeated or unknown keys: {listed:?}"));
+            return Err(format!("listing returned unsorted, duplicate or unknown keys: {listed:?}"));
         }
         let response = |name| listed.iter().find(|it| it.0 == name).map(|it| it.1.clone());
         Ok(known.into_iter().map(|name| response(name).unwrap_or_default()).collect())
@@ -110,7 +111,8 @@ pub(crate) enum Status {
     #[default]
     Ok,
     NotModified,
-    /// Nothing was applied. There are several possible codes if the response has only a status.
+    /// The request was rejected and had no effect. Holds several candidate error codes if the
+    /// response carried only a status.
     Rejected(Vec<&'static str>),
     Unknown,
 }
@@ -127,7 +129,7 @@ pub(crate) struct Value {
     pub(crate) is_counter: Option<bool>,
 }
 
-/// The response for one item. A field is `None` if the transport does not report it.
+/// The response to one request item. A field is `None` if the transport does not report it.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Response {
     pub(crate) status: Status,
@@ -136,7 +138,8 @@ pub(crate) struct Response {
     pub(crate) is_lower_bound: bool,
     pub(crate) sum: Option<i64>,
     pub(crate) revision: Option<u64>,
-    /// The number of values after a write; HTTP reports 0 as 1.
+    /// The number of values that the key holds after a write. HTTP reports 1 if the key has no
+    /// values.
     pub(crate) siblings: Option<u64>,
     pub(crate) context: Option<Bytes>,
     #[expect(dead_code, reason = "the failure report prints it through Debug")]

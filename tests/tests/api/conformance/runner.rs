@@ -1,4 +1,4 @@
-//! Runs a sequence of steps against the cluster and the model, and shrinks one that fails.
+//! Runs a sequence of steps against both the cluster and the model, and shrinks failing sequences.
 
 use super::client::Clients;
 use super::model::{Call, State};
@@ -11,13 +11,15 @@ use bytes::Bytes;
 use std::time::{Duration, Instant, SystemTime};
 use tests::{eventually, random_bytes};
 
-/// Shrinking stops after this long and reports the shortest failure so far.
+/// The time limit for shrinking. At the limit, the shortest failing sequence found so far is
+/// reported.
 const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(20);
 
-/// The distance between the write IDs of two items. A restore uses one ID for each value.
+/// The number of write IDs reserved for each request item. A restore needs one ID per restored
+/// value.
 const IDS_PER_ITEM: usize = 1000;
 
-/// The saved values of every key.
+/// The values and expiry times that a dump or backup saved, indexed by key.
 type Snapshot = Vec<Vec<(Bytes, u64)>>;
 
 pub(crate) struct Runner<'a> {
@@ -27,8 +29,8 @@ pub(crate) struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// Runs the steps on new keys. Returns for each step whether its request succeeded, or `None`
-    /// if the step had nothing to send.
+    /// Runs `steps` on fresh keys. The result has one entry per step: whether its request
+    /// succeeded, or `None` if the step sent no request.
     pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, (usize, String)> {
         let mut sequence = Sequence::new(self.spec, self.keyspace, self.clients);
         let run = |(at, step)| sequence.step(step).map_err(|why| (at, why));
@@ -38,7 +40,8 @@ impl Runner<'_> {
         result
     }
 
-    /// Removes steps and options for as long as the sequence still fails, and describes the result.
+    /// Shrinks a failing sequence by removing steps and options while the failure still reproduces.
+    /// Returns a description of the shrunk sequence and its failure.
     pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut why): (usize, String)) -> String {
         let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_TIME_LIMIT);
         let mut skipped = 0;
@@ -54,7 +57,7 @@ impl Runner<'_> {
     }
 }
 
-/// Returns smaller variants of a sequence, with the largest reductions first.
+/// Returns candidate simplifications of a sequence, starting with those that remove the most steps.
 fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
     let last = steps.len() - 1;
     let sizes = [16, 8, 4, 2, 1].into_iter().filter(move |size| *size <= last);
@@ -70,13 +73,14 @@ fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
 }
 
 struct Key {
-    /// The states that are consistent with all responses so far.
+    /// The model states that are consistent with all responses received so far.
     states: Vec<State>,
     /// The contexts that the cluster has returned, oldest first.
     contexts: Vec<Context>,
-    /// The writes that had a request ID.
+    /// The write requests that were sent with a request ID and can therefore be resent.
     sent: Vec<Request>,
-    /// All nodes in preference order; the first three are the replicas.
+    /// The indexes of all nodes, in preference-list order. The first three nodes are the key's
+    /// replicas.
     nodes: Vec<usize>,
 }
 
@@ -86,7 +90,8 @@ struct Sequence<'a> {
     clients: &'a mut Clients,
     group: String,
     keys: Vec<Key>,
-    /// Counts items, to make values, request IDs and write IDs unique.
+    /// The number of request items executed so far, used to generate unique values, request IDs and
+    /// write IDs.
     serial: usize,
     dump: Option<(Bytes, Snapshot)>,
     backup: Option<Snapshot>,
@@ -177,7 +182,8 @@ impl<'a> Sequence<'a> {
         Ok(has_succeeded)
     }
 
-    /// Keeps the transitions that match a response.
+    /// Checks `response` against the model, and discards the model states that are inconsistent
+    /// with it.
     fn check(&mut self, call: &Call, response: &Response) -> Result<(), String> {
         let index = call.request.items[call.index].key;
         let key = &mut self.keys[index];
@@ -238,8 +244,10 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    /// Reads all replicas until they agree. This checks the effect of a write, including that a
-    /// rejected one had none, and makes the next step deterministic whatever its quorum.
+    /// Reads a key from all replicas until they agree, and compares the result with the model.
+    ///
+    /// This verifies the effect of a write, and that a rejected write had no effect. It also makes
+    /// the next step deterministic regardless of its quorum.
     fn confirm(&mut self, index: usize, before: &State) -> Result<(), String> {
         let actual = self.clients.read_all(self.keyspace, &key_name(&self.group, index))?;
         let key = &mut self.keys[index];

@@ -1,5 +1,5 @@
-//! Random operation sequences on a healthy cluster. Workers run concurrently, each in a keyspace
-//! that no other worker is using.
+//! Runs random operation sequences on a healthy cluster. Workers run concurrently, and each worker
+//! has exclusive use of one keyspace at a time.
 
 use super::client::Clients;
 use super::coverage::Coverage;
@@ -12,7 +12,8 @@ use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
 use tests::rng::{Rng, test_seed};
 
-/// The run fails if this many additional operations do not complete the coverage.
+/// The maximum number of operations to run beyond the configured count in order to complete
+/// coverage. The test fails if coverage is still incomplete.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
 
 struct Progress {

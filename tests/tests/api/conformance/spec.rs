@@ -1,4 +1,5 @@
-//! The two tables of docs/reference/semantics.md, which decide what the model accepts.
+//! Parses the operation and option tables in docs/reference/semantics.md. These tables determine
+//! which requests the model accepts.
 
 use super::step::{Keyspace, Kind, Op, Opt, Transport};
 use std::collections::BTreeMap;
@@ -12,7 +13,8 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    /// Parses the specification, and checks that the generator knows every row and column.
+    /// Parses the specification, and checks that the size of each table matches the operations and
+    /// options that the generator supports.
     pub(crate) fn read() -> Self {
         let page = tests::sources::read("docs/reference/semantics.md");
         let operations = table(&page, "## Operations by keyspace kind");
@@ -35,7 +37,7 @@ impl Spec {
             "yes" => true,
             "no" => false,
             "groups" => keyspace.has_groups,
-            other => panic!("unknown cell {other:?}"),
+            other => panic!("unrecognized cell {other:?} in the operations table"),
         }
     }
 
@@ -45,7 +47,7 @@ impl Spec {
             "no" | "automatic" => false,
             "HTTP" | "gRPC" => word == transport.name(),
             "linearizable" => kind == Kind::Linearizable,
-            other => panic!("unknown cell {other:?}"),
+            other => panic!("unrecognized cell {other:?} in the options table"),
         })
     }
 }

@@ -1,7 +1,7 @@
-//! The vocabulary of the test: keyspaces, operations and options.
+//! The types that describe a test step: keyspaces, operations and options.
 //!
-//! A step refers to earlier steps only by relative position, so any subsequence of steps is valid.
-//! Shrinking relies on that.
+//! A step refers to earlier steps only by relative position, so every subsequence of a valid
+//! sequence is also valid. Shrinking relies on this property.
 
 /// The number of keys in one sequence. It is small so that keys are reused after deletion and
 /// expiry.
@@ -10,7 +10,8 @@ pub(crate) const KEYS: usize = 3;
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub(crate) const MAX_TTL_MS: u64 = 2 * HOUR_MS;
 
-/// The only TTL that expires during a run. The runner waits for the expiry before the next step.
+/// The only TTL that is short enough to expire during a run. The runner waits for the value to
+/// expire before it runs the next step.
 pub(crate) const SHORT_TTL_MS: u64 = 150;
 
 /// The cluster's `--gc-after` setting.
@@ -49,7 +50,7 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Returns keyspaces that cover every pair of settings.
+    /// Returns a set of keyspaces that covers every pairwise combination of settings.
     pub(crate) fn all() -> Vec<Self> {
         use Kind::{Linearizable, Newest, Siblings};
         let modes = [
@@ -117,7 +118,7 @@ pub(crate) enum Op {
     Restore,
     /// Resends an earlier write that had a request ID.
     Resend,
-    /// Waits until the key's tombstone is collected, if it has no value.
+    /// Waits until the key's tombstone has been collected. Does nothing if the key has a value.
     Collect,
 }
 
@@ -150,8 +151,8 @@ impl Transport {
         ["HTTP", "gRPC", "kvctl"][self as usize]
     }
 
-    /// Returns whether a client can send the option at all. Any header or flag can be sent, but a
-    /// gRPC message has fixed fields.
+    /// Returns whether this transport can carry `option` for `op`. HTTP and kvctl can send any
+    /// header or flag, but gRPC messages have a fixed set of fields.
     pub(crate) fn can_send(self, op: Op, option: Opt) -> bool {
         self != Self::Grpc
             || match op {
@@ -166,7 +167,7 @@ impl Transport {
     }
 }
 
-/// A column of the options table.
+/// A request option. Each variant is a column of the specification's options table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Opt {
     Context,
@@ -194,8 +195,8 @@ impl Opt {
     }
 }
 
-/// An option with its value. A number in a context or condition counts the key's contexts backwards
-/// from the most recent one.
+/// A request option and its value. In the context and condition variants, the number selects one of
+/// the key's earlier contexts, where 0 is the most recent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Setting {
     Context(usize),
@@ -204,7 +205,8 @@ pub(crate) enum Setting {
     IfAbsent,
     IfPresent,
     IfUnchanged(usize),
-    /// A list of weak entity tags, as a client behind a compressing proxy sends it.
+    /// An `If-Match` list of weak entity tags, such as a client behind a compressing proxy would
+    /// send.
     IfAnyOf(usize, usize),
     IfChanged(usize),
     Ttl(u64),
@@ -237,13 +239,14 @@ pub(crate) enum IdForm {
     Random,
     /// UUIDv7 values from the same millisecond, in descending order.
     UuidV7,
-    /// A client ID and the next sequence number.
+    /// A client ID followed by the next sequence number.
     Sequence,
-    /// The same client ID and a lower number that was never used.
+    /// A client ID followed by an unused sequence number that is lower than earlier ones, which
+    /// simulates a delayed request.
     Delayed,
 }
 
-/// An HTTP header that is not one of kvd's options.
+/// A standard HTTP header that does not correspond to a kvd request option.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ForeignHeader {
     ContentRange,
@@ -256,10 +259,11 @@ pub(crate) struct Step {
     pub(crate) transport: Transport,
     pub(crate) at_replica: bool,
     pub(crate) key: usize,
-    /// Selects the node, the value, the page size and other details.
+    /// A random number that determines the node, the value, the page size and other details of the
+    /// request.
     pub(crate) variant: usize,
     pub(crate) settings: Vec<Setting>,
-    /// Whether a request with an ID is marked as a retry.
+    /// Whether the request is marked as a retry. Applies only if the request has an ID.
     pub(crate) is_retry: bool,
     pub(crate) header: Option<ForeignHeader>,
 }

@@ -9,7 +9,7 @@ use tests::process::{Cluster, Node, run_ok, start_all};
 use tests::size;
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
-/// The clock size above which actors are due for retirement.
+/// The number of clock entries above which old actors become eligible for retirement.
 const CLOCK_ENTRIES_MAX: usize = 12;
 
 fn wait_for_retirement(cluster: &Cluster, key: &Key) {
@@ -85,7 +85,8 @@ fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
     chained.get_all(1).expect(404);
 }
 
-/// Each crash gives each replica a new actor for each key.
+/// After each crash, every replica uses a new actor for each key, so repeated crashes make the
+/// clocks grow.
 #[test]
 fn crashes_leave_small_contexts_clocks_and_counters() {
     let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {
@@ -183,8 +184,8 @@ fn no_actor_is_retired_while_a_stale_replica_is_down() {
     deleted.get_all(2).expect(404);
 }
 
-/// `KVD_OLD` is the path of the `kvd` binary of a release with counters. If it is unset, this build
-/// runs at protocol level 2 instead.
+/// Set `KVD_OLD` to the path of a `kvd` binary from an earlier release that supports counters. If
+/// `KVD_OLD` is unset, the test runs the current build at protocol level 2 instead.
 #[test]
 fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
     let old = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty()).map(PathBuf::from);

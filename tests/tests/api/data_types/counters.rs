@@ -1,4 +1,4 @@
-//! Counters and set members in siblings keyspaces.
+//! Tests for counters and sets in siblings keyspaces.
 
 use super::fixture::{
     BLIND, HOUR_MS, Key, SINGLE_REPLICA_QUORUM, create_keyspace, heal, isolate_n3, kill_replicas,
@@ -263,6 +263,6 @@ fn a_member_added_concurrently_at_two_nodes_is_present() {
 
         member.put(0, "", &[BLIND]);
         member.put(1, "value", &[BLIND]);
-        assert_eq!(member.get_all(2).values(), ["", "value"], "this conflict is real");
+        assert_eq!(member.get_all(2).values(), ["", "value"], "an empty and a non-empty value must conflict");
     }
 }

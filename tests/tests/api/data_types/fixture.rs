@@ -1,4 +1,5 @@
-//! Clusters and keys for these tests, with one short method for each request.
+//! Fixtures for the data type tests: cluster setup, and helpers for sending HTTP requests and
+//! checking their responses.
 
 use proto::v1::{GetRequest, LocateRequest, Sibling};
 use std::time::SystemTime;
@@ -8,22 +9,24 @@ use tests::net::Net;
 use tests::process::{Cluster, Node, run_ok, text};
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
-/// The default `proxy_buffer_size` of nginx. A response with larger headers becomes a 502.
+/// The default `proxy_buffer_size` of nginx. nginx returns 502 if a response's headers exceed this
+/// size.
 const HEADER_BYTES_MAX: usize = 4096;
 
-/// The documented maximum length of the context of a key with one value.
+/// The documented limit on the length of the causal context of a key that has a single value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
-/// Flags for a keyspace in which a single replica serves every request, even if it is isolated.
+/// The `kvctl` flags for a keyspace with R = W = 1, in which even an isolated replica can serve
+/// reads and writes.
 pub(crate) const SINGLE_REPLICA_QUORUM: &str = "--mode strict --r 1 --w 1";
 
-/// The header of a blind write: an empty context.
+/// The empty `Kvd-Context` header, which makes a write blind.
 pub(crate) const BLIND: (&str, &str) = ("kvd-context", "kvc1.");
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 
-/// Configures a node to collect tombstones within seconds, so that collection runs during the
-/// tests.
+/// Configures a node for these tests. A short grace period lets tombstone collection run during a
+/// test, and a high connection rate limit prevents throttling.
 pub(crate) fn configure(node: &mut Node) {
     node.env.push(("KVD_GC_AFTER", "1s".into()));
     node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", "1000000".into()));
@@ -50,15 +53,15 @@ pub(crate) fn create_keyspace(cluster: &Cluster, keyspace: &str, flags: &str) {
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
 }
 
-/// Partitions n3 from n1 and n2, and waits until both sides have detected it.
+/// Partitions n3 from n1 and n2, and waits until both sides have detected the partition.
 pub(crate) fn isolate_n3(net: &Net, cluster: &Cluster) {
     net.split(&[0, 1], &[2]);
     cluster.wait_until_up(0, &["n1", "n2"]);
     cluster.wait_until_up(2, &["n3"]);
 }
 
-/// Kills the key's replicas, and waits until the fallbacks have detected it. Returns the indexes of
-/// the replicas and of the fallbacks.
+/// Kills the key's replicas, and waits until the fallbacks have marked them as down. Returns the
+/// node indexes of the replicas and of the fallbacks.
 pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &Key) -> (Vec<usize>, Vec<usize>) {
     let (replicas, fallbacks) = key.locate(cluster);
     replicas.iter().for_each(|at| cluster.nodes[*at].kill());
@@ -80,7 +83,8 @@ pub(crate) fn wait_until_past(time_ms: u64) {
     eventually("an expiry time to pass", || (now_ms() > time_ms).then_some(()));
 }
 
-/// Runs two requests concurrently.
+/// Runs two closures concurrently and returns both results. A barrier makes them start at the same
+/// time.
 pub(crate) fn race<A: Send, B>(
     one: impl FnOnce() -> A + Send,
     other: impl FnOnce() -> B,
@@ -97,7 +101,7 @@ pub(crate) fn race<A: Send, B>(
     })
 }
 
-/// A response, with accessors that fail the test if it is of another kind.
+/// An HTTP response with checked accessors, which panic if the response has an unexpected status.
 #[derive(Debug)]
 pub(crate) struct Reply(pub(crate) HttpResponse);
 
@@ -123,7 +127,7 @@ impl Reply {
         self.value().parse().unwrap()
     }
 
-    /// Returns the sorted values in the response to a get.
+    /// Returns the values in a get response, in sorted order.
     #[track_caller]
     pub(crate) fn values(&self) -> Vec<String> {
         use base64::{Engine, engine::general_purpose::STANDARD};
@@ -139,14 +143,15 @@ impl Reply {
         values
     }
 
-    /// Returns the expiry time of the only value, or `None` if it never expires.
+    /// Returns the expiry time of the response's single value, or `None` if the value never
+    /// expires.
     #[track_caller]
     pub(crate) fn expiry_ms(&self) -> Option<u64> {
         self.value();
         self.0.header("kvd-expires-at-ms").parse().ok()
     }
 
-    /// Returns the header that passes this response's context to a write.
+    /// Returns a `Kvd-Context` request header that carries this response's causal context.
     pub(crate) fn context(&self) -> (&'static str, &str) {
         ("kvd-context", self.0.header("kvd-context"))
     }
@@ -169,8 +174,8 @@ impl Reply {
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
-/// A handle for requests on one key. The first argument of each request is the index of the node
-/// that receives it.
+/// A handle for sending requests for one key. Each request method takes `via`, the index of the
+/// node to send the request to.
 pub(crate) struct Key {
     pub(crate) keyspace: String,
     pub(crate) name: String,
@@ -183,7 +188,7 @@ impl Key {
         Self { keyspace: keyspace.into(), name: name.into(), addresses }
     }
 
-    /// Returns the indexes of the key's replicas, and those of the other nodes.
+    /// Returns the node indexes of the key's replicas, followed by the indexes of all other nodes.
     pub(crate) fn locate(&self, cluster: &Cluster) -> (Vec<usize>, Vec<usize>) {
         let request =
             LocateRequest { keyspace: self.keyspace.clone(), key: self.name.clone().into() };
@@ -196,7 +201,7 @@ impl Key {
         (0..cluster.nodes.len()).partition(is_replica)
     }
 
-    /// Sends an arbitrary request, with a long timeout unless `query` sets one.
+    /// Sends an HTTP request for this key. The timeout is 30 seconds unless `query` specifies one.
     pub(crate) fn send(
         &self,
         via: usize,
@@ -224,7 +229,7 @@ impl Key {
         self.send(via, ("PUT", ""), headers, value.as_bytes()).expect(204)
     }
 
-    /// Writes to all three replicas.
+    /// Writes `value` with W = 3, so that all three replicas must acknowledge it.
     #[track_caller]
     pub(crate) fn put_all(&self, via: usize, value: &str, headers: Headers) -> Reply {
         self.send(via, ("PUT", "w=3"), headers, value.as_bytes()).expect(204)
@@ -243,7 +248,7 @@ impl Key {
         self.send(via, ("PATCH", ""), &[("kvd-ttl", ttl)], b"")
     }
 
-    /// Returns the key's values as gRPC reports them.
+    /// Reads the key over gRPC and returns its siblings.
     pub(crate) fn siblings(&self, cluster: &Cluster) -> Vec<Sibling> {
         let (keyspace, key) = (self.keyspace.clone(), self.name.clone().into());
         let request = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };

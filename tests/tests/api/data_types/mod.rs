@@ -1,6 +1,7 @@
-//! Counters, set members, touches and causal contexts on real clusters, under races and faults.
+//! Tests for counters, sets, touches and causal contexts on real clusters, including races and
+//! faults.
 //!
-//! `KVD_FULL_SIZE=1` selects the sizes that `.ci/release` uses.
+//! Set `KVD_FULL_SIZE=1` to run the tests at full size, as `.ci/release` does.
 
 mod contexts;
 mod counters;

@@ -1,4 +1,5 @@
-//! Debian's nginx as a load balancer for a cluster, with every proxy setting at its default.
+//! Runs Debian's nginx as a load balancer in front of a cluster. All proxy settings keep their
+//! defaults.
 
 use std::fs;
 use std::net::TcpStream;
@@ -17,8 +18,8 @@ pub(crate) const NGINX: Requirement =
 /// The user and group ID of `nobody`.
 const NOBODY: u32 = 65534;
 
-/// A response header with the number of bytes that nginx sent in each of its attempts. The
-/// number is final only for an attempt that failed.
+/// The response header in which nginx reports how many bytes it sent upstream in each attempt. The
+/// byte count is final only for failed attempts.
 pub(crate) const ATTEMPTS_HEADER: &str = "x-upstream-bytes-sent";
 
 pub(crate) struct Nginx {

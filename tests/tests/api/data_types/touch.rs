@@ -1,4 +1,4 @@
-//! A touch changes the expiry of a version and nothing else.
+//! Tests that a touch changes only the expiry of a value.
 
 use super::fixture::{
     BLIND, HOUR_MS, Key, SINGLE_REPLICA_QUORUM, configure, create_keyspace, heal, isolate_n3,
@@ -16,8 +16,8 @@ fn with_keyspaces(cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// Runs a race 30 times in each keyspace, on a new session and through changing pairs of nodes.
-/// One of the four nodes is not a replica.
+/// Calls `run` 30 times per keyspace, each time with a new key and a different pair of
+/// coordinators. The cluster has four nodes, so one node is not a replica of the key.
 fn repeat_race(run: impl Fn(&Key, usize, usize)) {
     let cluster = with_keyspaces(start(4));
     for ((keyspace, _), round) in KEYSPACES.iter().flat_map(|it| (0..30).map(move |n| (it, n))) {
@@ -206,8 +206,8 @@ fn touch_requires_a_majority_in_a_max_ttl_keyspace() {
     assert_eq!(key.get(replicas[0]).expiry_ms(), expiry_ms);
 }
 
-/// Under `--ttl-max`, a replica removes an expired record on its own after the maximum TTL and a
-/// minute.
+/// In a keyspace with `--ttl-max`, each replica removes an expired record without consulting the
+/// others once the maximum TTL plus one minute has passed.
 #[test(needs(NETWORK))]
 #[ignore = "waits for more than a minute; .ci/release runs it"]
 fn max_ttl_cleanup_neither_loses_nor_resurrects_a_touched_value() {

@@ -1,4 +1,4 @@
-//! Counters with a TTL, as a fixed-window rate limiter uses them.
+//! Tests for counters with a TTL, as used by a fixed-window rate limiter.
 
 use super::fixture::{
     HOUR_MS, Key, SINGLE_REPLICA_QUORUM, create_keyspace, heal, isolate_n3, now_ms, start,

@@ -1,4 +1,4 @@
-//! Dropping and recreating keyspaces.
+//! Tests for dropping and recreating keyspaces.
 
 use proto::v1::ErrorCode;
 use tests::eventually;
@@ -53,8 +53,8 @@ fn keyspace_can_be_dropped_during_rebalancing() {
     });
 }
 
-/// The leaving node still stores data of the dropped keyspace, which must not prevent it from
-/// leaving.
+/// The leaving node still stores data from the dropped keyspace. That data must not prevent the
+/// node from leaving.
 #[test]
 fn node_can_leave_while_a_keyspace_is_dropped() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
@@ -70,7 +70,7 @@ fn node_can_leave_while_a_keyspace_is_dropped() {
     assert_all_present(&cluster, "default", 40, "v", 3);
 }
 
-/// Dropping a keyspace needs no transfers, so the layout settles immediately.
+/// Dropping a keyspace requires no data transfers, so the layout transition completes immediately.
 #[test]
 fn dropped_keyspace_is_removed_from_every_disk() {
     let cluster = Cluster::start_with(3, configure_fast_repair);
@@ -87,7 +87,7 @@ fn dropped_keyspace_is_removed_from_every_disk() {
     }
 }
 
-/// A reused name refers to a different keyspace.
+/// A keyspace that reuses the name of a dropped keyspace must not inherit its data.
 #[test]
 fn recreated_keyspace_is_empty() {
     let cluster = Cluster::start_with(3, configure_fast_repair);
@@ -107,7 +107,7 @@ fn recreated_keyspace_is_empty() {
     }
 }
 
-/// Writes to the new keyspace must not be mistaken for leftovers of the dropped one.
+/// The cleanup of a dropped keyspace must not delete writes to a new keyspace with the same name.
 #[test]
 fn recreated_keyspace_keeps_new_writes() {
     // Disable anti-entropy, so that it cannot restore data that a node wrongly deleted.

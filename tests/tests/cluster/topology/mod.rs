@@ -1,5 +1,5 @@
-//! Topology changes combined with failures, concurrent changes and limits. `rebalancing` tests each
-//! change alone.
+//! Tests for topology changes in combination with failures, concurrent changes and limits. The
+//! `rebalancing` module tests each kind of change in isolation.
 
 mod keyspaces;
 mod network_partitions;

@@ -1,4 +1,4 @@
-//! Topology changes during network partitions and coordinator crashes.
+//! Tests for topology changes during network partitions and coordinator crashes.
 
 use proto::client::Client;
 use proto::v1::{ErrorCode, Plan};
@@ -12,8 +12,8 @@ use tests::topology::{
 };
 use tests::{eventually, net};
 
-/// The node that applied the change was partitioned, and crashed before it could propagate the
-/// change.
+/// A node applies a change while it is partitioned from the cluster, and crashes before it can
+/// propagate the change.
 #[test(needs(NETWORK))]
 fn change_known_only_to_a_crashed_node_takes_effect_after_its_restart() {
     net::with_private_network(|net| {
@@ -48,8 +48,9 @@ fn change_known_only_to_a_crashed_node_takes_effect_after_its_restart() {
     });
 }
 
-/// Whenever a node is killed during an apply, it has either persisted the change or not, and all
-/// other nodes eventually agree with it.
+/// The coordinator is killed at various points while it applies a change. In every case the change
+/// is either persisted in full or not at all, and the other nodes eventually agree with the
+/// coordinator.
 #[test(long)]
 fn change_is_atomic_when_its_coordinator_is_killed() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
@@ -83,8 +84,8 @@ fn change_is_atomic_when_its_coordinator_is_killed() {
     eprintln!("{made} of 6 changes were applied");
 }
 
-/// Applies a plan through a single node on a separate runtime, and returns whether the node
-/// acknowledged it.
+/// Applies a plan through the node at `address`, using a dedicated async runtime. Returns whether
+/// the node acknowledged the plan.
 fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -102,7 +103,8 @@ fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
     })
 }
 
-/// Both sides of a partition make conflicting and non-conflicting changes.
+/// The two sides of a network partition each apply a plan. Some of the changes in the two plans
+/// conflict.
 #[test(needs(NETWORK))]
 fn conflicting_changes_across_a_partition_converge() {
     net::with_private_network(|net| {

@@ -1,4 +1,4 @@
-//! Temporary and permanent node failures during rebalancing.
+//! Tests for temporary and permanent node failures during rebalancing.
 
 use proto::client::Client;
 use proto::v1::LayoutView;
@@ -25,7 +25,7 @@ fn permanently_failed_joining_node_can_be_removed() {
     let plan = plan(&scenario.cluster, &client, vec![remove("n4", true)]);
     assert_eq!(
         plan.forces, [""; 0],
-        "other nodes have all of its acknowledged writes: {:?}",
+        "removal must not require force, because other nodes have all acknowledged writes: {:?}",
         plan.warnings
     );
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
@@ -54,7 +54,7 @@ fn permanently_failed_source_replica_can_be_removed() {
     let plan = plan(&scenario.cluster, &client, vec![remove("n1", true)]);
     assert_eq!(
         plan.forces, [""; 0],
-        "other nodes have all of its acknowledged writes: {:?}",
+        "removal must not require force, because other nodes have all acknowledged writes: {:?}",
         plan.warnings
     );
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
@@ -68,7 +68,8 @@ fn permanently_failed_source_replica_can_be_removed() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// A node fails permanently while it is leaving, and is removed a second time as a dead node.
+/// A node fails permanently during its graceful removal. The operator then removes it again, this
+/// time as a dead node.
 #[test(long)]
 fn permanently_failed_leaving_node_can_be_removed() {
     let mut scenario = start_throttled_scenario(4, (3, 2, 2));
@@ -88,7 +89,8 @@ fn permanently_failed_leaving_node_can_be_removed() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// There are no requests while the node leaves, so nothing delays its exit.
+/// In an idle cluster, no in-flight requests delay the node's exit, so it must notify its peers
+/// before it shuts down.
 #[test(long)]
 fn node_leaving_an_idle_cluster_notifies_peers_before_it_exits() {
     let mut cluster = Cluster::start_with(5, configure_fast_repair);
@@ -102,8 +104,8 @@ fn node_leaving_an_idle_cluster_notifies_peers_before_it_exits() {
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
 }
 
-/// With `--w 1`, a write may exist on a single node. Transfers must still include it, and a plan
-/// that removes that node must warn about losing it.
+/// With `--w 1`, a write may exist on only one node. Rebalancing must still transfer that write,
+/// and a plan that removes the node must warn about data loss.
 #[test(long)]
 fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     const KEYS: usize = 200;
@@ -163,7 +165,8 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     assert_eq!(plan.forces, [""; 0], "{:?}", plan.warnings);
 }
 
-/// Asserts that every key in the keyspace `both` can be read, rotating through the nodes.
+/// Asserts that the first `count` keys in the keyspace named `both` are readable. Requests are sent
+/// to the nodes round-robin.
 fn assert_all_found(cluster: &Cluster, count: usize) {
     let clients: Vec<Client> = (0..cluster.nodes.len()).map(|via| cluster.client(via)).collect();
     let is_missed = |i: &usize| {
@@ -174,7 +177,8 @@ fn assert_all_found(cluster: &Cluster, count: usize) {
     assert!(missed.is_empty(), "{} of {count} keys are missing although R + W > N", missed.len());
 }
 
-/// Kills a source replica during rebalancing and restarts it later.
+/// Adds a node, then kills and restarts one of the transfer's source replicas during rebalancing.
+/// `quorum` is (N, R, W).
 fn restart_replica_during_join(nodes: usize, quorum: (u32, u32, u32)) -> ScenarioReport {
     let mut scenario = start_throttled_scenario(nodes, quorum);
     let new = scenario.cluster.start_spare_node();
@@ -204,7 +208,7 @@ fn join_survives_a_replica_crash_with_n2_r2_w1() {
     restart_replica_during_join(3, (2, 2, 1));
 }
 
-/// With W = N, a dead replica delays the change but has no other effect on it.
+/// With W = N, a failed replica delays the join but does not otherwise affect it.
 #[test(long)]
 fn join_survives_a_replica_crash_with_n3_r1_w3() {
     restart_replica_during_join(3, (3, 1, 3));

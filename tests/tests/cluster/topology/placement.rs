@@ -1,4 +1,4 @@
-//! Replica placement: partition splits, zones and address changes.
+//! Tests for replica placement: partition splits, zones and address changes.
 
 use std::collections::BTreeMap;
 use tests::process::{Cluster, free_address, run, run_ok};
@@ -9,7 +9,7 @@ use tests::topology::{
     try_apply, wait_until_all_up, wait_until_done, wait_until_percent, wait_until_settled,
 };
 
-/// With N = 1, five nodes are enough to trigger a partition split.
+/// With N = 1, growing the cluster to five nodes is enough to trigger a partition split.
 #[test(long)]
 fn partitions_are_split_under_load() {
     let mut scenario = start_throttled_scenario(4, (1, 1, 1));

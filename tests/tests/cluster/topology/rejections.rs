@@ -1,4 +1,4 @@
-//! Rejected plans, warnings before a change, and repeated requests.
+//! Tests for plan validation, plan warnings and idempotent retries of apply requests.
 
 use proto::client::Client;
 use proto::error::detail;
@@ -66,7 +66,8 @@ fn active_layout_limit_rejects_changes_but_allows_removals() {
     assert_all_present(&cluster, "default", 30, "v", 3);
 }
 
-/// The member that blocks the active layouts stays down, and removing it lets them complete.
+/// A dead node prevents pending layout transitions from completing. Removing the node must be
+/// allowed at the limit, and unblocks the transitions.
 #[test(long)]
 fn blocking_dead_node_can_be_removed_at_the_active_layout_limit() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
@@ -192,7 +193,7 @@ fn invalid_plans_are_rejected_and_repeated_applies_are_idempotent() {
     );
 }
 
-/// Impossible or ambiguous changes are reported before any data is transferred.
+/// Planning reports impossible or ambiguous changes before any data is transferred.
 #[test]
 fn plans_are_validated_before_any_data_is_transferred() {
     let mut cluster = Cluster::start_with(3, configure_fast_repair);
@@ -229,7 +230,8 @@ fn plans_are_validated_before_any_data_is_transferred() {
     );
 }
 
-/// A command is repeated through the same node while the first request is still in flight.
+/// The same apply request is sent to one node twice, and the second request arrives while the first
+/// is still in flight.
 #[test]
 fn concurrent_duplicate_applies_create_one_operation() {
     let cluster = Cluster::start_with(3, configure_fast_repair);

@@ -1,4 +1,4 @@
-//! Requests to drained nodes and to nodes that have just joined.
+//! Tests for requests to drained nodes and to nodes that have just joined.
 
 use proto::v1::{DeleteRequest, ErrorCode, OpsAction};
 use tests::eventually;
@@ -85,9 +85,9 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     });
 }
 
-/// A newly added node has no data, and looks fastest until its latency is measured. It must not
-/// coordinate a delete without a context, because such a delete covers only what its coordinator
-/// stores.
+/// A delete without a context removes only the versions that its coordinator stores, so a newly
+/// added node with no data must not coordinate one. Such a node would otherwise be preferred,
+/// because it appears fastest until its latency has been measured.
 #[test]
 fn delete_without_a_context_removes_existing_values_during_a_join() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);

@@ -1,4 +1,4 @@
-//! Cluster changes driven by a script that relies only on exit codes.
+//! Tests that a script can change the cluster while relying only on kvctl's exit codes.
 
 use proto::v1::OpsAction;
 use std::process::Output;
@@ -94,8 +94,8 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     assert_all_present(&cluster, "default", 40, "v", 3);
 }
 
-/// Extracts the last line of a command's standard error, which holds the error when the output is
-/// JSON.
+/// An extension trait for reading the last line of a command's standard error. With JSON output,
+/// that line contains the error document.
 trait StderrLine {
     fn stderr_line(&self) -> Vec<u8>;
 }

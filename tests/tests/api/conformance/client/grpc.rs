@@ -103,13 +103,13 @@ fn put_request(request: &Request, index: usize) -> v1::PutRequest {
     }
 }
 
-/// Sends a batch of two puts, followed by a batch of one get.
+/// Sends a `PutMany` request with two puts, followed by a `GetMany` request with one key.
 async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
     let (puts, timeout_ms) = (vec![put_request(request, 0), put_request(request, 1)], TIMEOUT_MS);
     let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;
     let mut responses = Vec::new();
     for put in reply.map_err(|status| status.to_string())?.into_inner().outcomes {
-        responses.push(match put.outcome.ok_or("a put has no outcome")? {
+        responses.push(match put.outcome.ok_or("the batch reply has no outcome for a put")? {
             put_outcome::Outcome::Stored(reply) => write_response(reply),
             put_outcome::Outcome::Failed(detail) => response_from_detail(&detail, None)?,
         });
@@ -121,7 +121,7 @@ async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>,
         Err(status) => return Ok([responses, vec![response_from_status(status)?]].concat()),
     };
     for get in outcomes {
-        responses.push(match get.outcome.ok_or("a get has no outcome")? {
+        responses.push(match get.outcome.ok_or("the batch reply has no outcome for a get")? {
             get_outcome::Outcome::Found(reply) => {
                 read_response(reply.siblings, reply.context, true)
             }
@@ -145,7 +145,7 @@ async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, Strin
         let page = page.map_err(|status| status.to_string())?.into_inner();
         let is_stalled = page.items.is_empty() && !page.next.is_empty();
         if !page.complete || is_stalled || page.items.len() > request.page_size as usize {
-            return Err(format!("incomplete, empty or oversized page: {page:?}"));
+            return Err(format!("scan returned an incomplete, empty or oversized page: {page:?}"));
         }
         let key = |item: &v1::ScanItem| tests::process::text(&item.key);
         listed.extend(

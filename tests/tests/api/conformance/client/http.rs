@@ -130,7 +130,7 @@ fn batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String> {
     let lines = json_lines(&answer.body)?;
     let failures = lines.iter().filter(|line| line["error"].is_object()).count();
     if answer.header("kvd-failed").parse().unwrap_or(0) != failures {
-        return Err(format!("Kvd-Failed is wrong: {answer:?}"));
+        return Err(format!("the Kvd-Failed header does not match the number of failed items: {answer:?}"));
     }
     let response = |line: &Json| match line {
         _ if line["error"].is_object() => response_from_json(&line["error"], None),
@@ -157,7 +157,7 @@ async fn list(connection: &mut Connection, request: &Request) -> Result<Vec<Resp
         let lines = json_lines(&answer.body)?;
         after = answer.header("kvd-next").to_owned();
         if lines.len() > limit as usize || (lines.is_empty() && !after.is_empty()) {
-            return Err(format!("empty or oversized page: {answer:?}"));
+            return Err(format!("listing returned an empty or oversized page: {answer:?}"));
         }
         listed.extend(lines.iter().map(|line| (json_key(line), read_response(line))));
         if after.is_empty() {

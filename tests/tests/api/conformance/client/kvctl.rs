@@ -12,10 +12,10 @@ use std::path::Path;
 use std::process::Output;
 use tests::process::{Kvctl, run, text};
 
-/// The exit code of a bulk command in which only some keys failed.
+/// The exit code of a bulk command that failed for some keys but not all.
 const PARTIAL_FAILURE: i32 = 12;
 
-/// Runs kvctl and returns the responses and the standard output.
+/// Runs the kvctl command for `request`. Returns the parsed responses and the raw standard output.
 pub(super) fn send(
     dir: &Path,
     address: &str,
@@ -168,8 +168,8 @@ fn unix_ms(rfc3339: &str) -> u64 {
     (time.unix_timestamp_nanos() / 1_000_000) as u64
 }
 
-/// Parses the error of a failed command. Bulk commands report failed keys on standard output, and
-/// all others use standard error.
+/// Parses the error from a failed command. Bulk commands report failed keys on standard output, and
+/// other commands report errors on standard error.
 fn response_from_error(output: &Output) -> Result<Response, String> {
     let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     let documents = [text(&output.stdout), text(&output.stderr)].map(|stream| {

@@ -1,4 +1,5 @@
-//! Sends a request through HTTP, gRPC or kvctl, and checks what is specific to that transport.
+//! Sends conformance requests over HTTP, gRPC or kvctl, and checks the transport-specific parts of
+//! each response.
 
 mod grpc;
 mod http;
@@ -18,11 +19,12 @@ use tests::{WAIT_TIMEOUT, eventually};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
-/// Long enough that a healthy cluster on a busy machine never times out.
+/// The request timeout. It is long enough that requests to a healthy cluster do not time out on a
+/// busy machine.
 const TIMEOUT_MS: u32 = 30_000;
 
-/// Each error code with its HTTP status, gRPC code and kvctl exit code. Codes without an HTTP status
-/// come from kvctl itself.
+/// The expected HTTP status, gRPC code and kvctl exit code for each error code. An HTTP status of 0
+/// marks an error that kvctl generates itself.
 const ERRORS: [(&str, u16, Code, i32); 9] = [
     ("ARGUMENT_INVALID", 400, Code::InvalidArgument, 2),
     ("QUORUM_INVALID", 400, Code::InvalidArgument, 2),
@@ -35,7 +37,7 @@ const ERRORS: [(&str, u16, Code, i32); 9] = [
     ("VALUE_EXISTS", 0, Code::Ok, 4),
 ];
 
-/// The connections of one worker to every node.
+/// One worker's gRPC and HTTP connections to all nodes.
 pub(crate) struct Clients {
     addresses: Vec<String>,
     grpc: Vec<Client>,
@@ -68,7 +70,8 @@ impl Clients {
         Self { addresses, grpc, http, runtime, dir, last_output: Bytes::new(), foreign_context }
     }
 
-    /// Returns one response per item, or describes a malformed response.
+    /// Sends a request and returns one response per item. Returns an error message if a response is
+    /// malformed.
     pub(crate) fn send(&mut self, request: &Request) -> Result<Vec<Response>, String> {
         let node = request.node;
         match request.transport {
@@ -88,12 +91,12 @@ impl Clients {
         self.last_output.clone()
     }
 
-    /// Returns a valid context that belongs to none of the tested keys.
+    /// Returns a valid causal context from a key that is not under test.
     pub(crate) fn foreign_context(&self) -> Bytes {
         self.foreign_context.clone()
     }
 
-    /// Reads a key from all of its replicas, until they agree.
+    /// Reads a key from all of its replicas, and retries until the replicas agree.
     pub(crate) fn read_all(&self, keyspace: &Keyspace, key: &str) -> Result<Response, String> {
         let get = GetRequest {
             keyspace: keyspace.name.clone(),
@@ -107,7 +110,7 @@ impl Clients {
         loop {
             let reply = self.runtime.block_on(self.grpc[0].kv().get(get.clone()));
             let reply =
-                reply.map_err(|status| format!("cannot read {key}: {status}"))?.into_inner();
+                reply.map_err(|status| format!("failed to read {key}: {status}"))?.into_inner();
             let all_are = |verdict| reply.replicas.iter().all(|it| it.verdict() == verdict);
             if keyspace.kind == Kind::Linearizable
                 || all_are(Verdict::Match)
@@ -116,7 +119,7 @@ impl Clients {
                 return Ok(grpc::read_response(reply.siblings, reply.context, true));
             }
             if Instant::now() > until {
-                return Err(format!("the replicas of {key} do not converge: {reply:?}"));
+                return Err(format!("timed out waiting for the replicas of {key} to converge: {reply:?}"));
             }
         }
     }
@@ -144,8 +147,8 @@ impl Clients {
         eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
     }
 
-    /// Deletes the keys and the backups of a sequence. Errors are left to the next sequence to
-    /// report, because they must not hide the failure of this one.
+    /// Deletes the keys and backups that a test sequence created. Errors are ignored so that they
+    /// cannot mask a failure of this sequence; the next sequence will report them.
     pub(crate) fn clean_up(&self, keyspace: &str, group: &str) {
         for key in 0..KEYS {
             let delete = DeleteRequest {
@@ -162,8 +165,8 @@ impl Clients {
     }
 }
 
-/// Builds the response for an error. `has_status` checks the transport's own status against
-/// [`ERRORS`].
+/// Converts an error code and outcome into a `Response`. `has_status` checks the transport-level
+/// status against the expected one in [`ERRORS`].
 fn error_response(
     (code, outcome): (&str, &str),
     message: String,
@@ -181,7 +184,8 @@ fn error_response(
     Ok(Response { status, message, ..Response::default() })
 }
 
-/// Decodes a JSON field that is either text or base64.
+/// Decodes the JSON field `field`, which is stored either as plain text or as base64 under the name
+/// `<field>_b64`.
 fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     use base64::Engine;
     match document[format!("{field}_b64")].as_str() {

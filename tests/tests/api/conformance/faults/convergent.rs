@@ -1,4 +1,5 @@
-//! Counters and sessions in siblings and LWW keyspaces, checked after the cluster has recovered.
+//! Counter and session workloads for siblings and LWW keyspaces. The results are checked after the
+//! cluster has recovered from all faults.
 
 use super::{Client, Exchange, number, status};
 use std::sync::Mutex;
@@ -8,20 +9,23 @@ use std::time::Duration;
 use tests::http::HttpResponse;
 use tests::process::text;
 
-/// The keyspaces under test. The first two keep siblings, with a sloppy and a strict quorum.
+/// The keyspaces under test: a siblings keyspace with sloppy quorums, a siblings keyspace with
+/// strict quorums, and an LWW keyspace.
 const KEYSPACES: [&str; 3] = ["default", "strict", "newest"];
 
-/// The documented bound for the context of a key with one value.
+/// The documented limit on the length of the causal context of a key that has a single value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
-/// The pause before each request. It only limits the load and is not used for synchronization.
+/// The delay before each request. The delay limits the request rate and is not used for
+/// synchronization.
 const THINK_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Workload {
     /// The number of the session that is currently being written and touched.
     current_session: AtomicUsize,
-    /// The path and the final value of each session in which no write had an unknown outcome.
+    /// The path and the expected final value of each session. A session is omitted if any of its
+    /// writes had an unknown outcome.
     sessions: Mutex<Vec<(String, Option<String>)>>,
     counters: [Counter; 2],
     touches: AtomicUsize,
@@ -30,8 +34,8 @@ pub(super) struct Workload {
 #[derive(Default)]
 struct Counter {
     acknowledged: AtomicUsize,
-    /// The number of attempts with an unknown outcome. Each counts separately, because a retry at
-    /// another replica may be applied twice.
+    /// The number of attempts with an unknown outcome. Attempts are counted instead of requests,
+    /// because an increment that is retried on another replica may be applied twice.
     unknown: AtomicUsize,
 }
 
@@ -39,7 +43,7 @@ fn session_path(number: usize) -> String {
     format!("{}/session-{number}?", KEYSPACES[number % KEYSPACES.len()])
 }
 
-/// Sends a request, unless the run is over.
+/// Sends a request after `THINK_TIME`. Returns `None` without sending it if the run has ended.
 fn send(
     client: &mut Client,
     (method, path): (&str, &str),
@@ -81,7 +85,8 @@ impl Workload {
         }
     }
 
-    /// Touches the current session, the previous one and the counters.
+    /// Repeatedly refreshes the TTL of the current session, the previous session or a counter,
+    /// until the run ends.
     fn touch(&self, mut client: Client) {
         loop {
             let current = self.current_session.load(Ordering::Relaxed);
@@ -103,7 +108,8 @@ impl Workload {
         }
     }
 
-    /// Writes each session as a chain of puts, and ends half of them with a delete.
+    /// Writes each session as a series of puts, each with the context of the previous put. Deletes
+    /// about half of the sessions afterwards.
     fn write_sessions(&self, mut client: Client) {
         'sessions: loop {
             let path = session_path(self.current_session.fetch_add(1, Ordering::Relaxed) + 1);
@@ -130,7 +136,8 @@ impl Workload {
         }
     }
 
-    /// Checks that every counter is within its bounds and every session reflects its last write.
+    /// Checks that each counter's sum is within its permitted range, and that each session holds
+    /// the result of its last write.
     pub(super) fn check(&self, observer: &mut Client) {
         for (counter, keyspace) in self.counters.iter().zip(KEYSPACES) {
             let acknowledged = counter.acknowledged.load(Ordering::Relaxed);
@@ -141,7 +148,7 @@ impl Workload {
             let total = number(&get).unwrap();
             eprintln!("the counter in {keyspace} is {total}; permitted: {permitted:?}");
             assert!(permitted.contains(&total), "{keyspace}: {total} is not in {permitted:?}");
-            assert!(acknowledged >= 20, "too few adds succeeded in {keyspace}");
+            assert!(acknowledged >= 20, "too few increments succeeded in {keyspace}");
         }
         let (sessions, touches) =
             (self.sessions.lock().unwrap(), self.touches.load(Ordering::Relaxed));

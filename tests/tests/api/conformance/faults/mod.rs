@@ -1,8 +1,10 @@
-//! Concurrent clients in every kind of keyspace, while nodes pause, lose links, crash and restart.
+//! Runs concurrent clients against every keyspace kind while nodes are paused, disconnected, killed
+//! and restarted.
 //!
-//! The checkers in `tests::check` verify the sibling and LWW histories. The linearizable clients
-//! here retry through any node, as the manual prescribes. `convergent` adds counters and sessions
-//! in the other keyspace kinds.
+//! The checkers in `tests::check` verify the histories of siblings and LWW keyspaces. The clients
+//! in this module test linearizable keyspaces, and retry failed requests on any node, as the manual
+//! prescribes. The `convergent` module adds counter and session workloads for the other keyspace
+//! kinds.
 
 mod convergent;
 
@@ -21,18 +23,20 @@ use tests::{check, eventually};
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 
-/// Registers and counters move to a new key after this many requests, to keep the search short.
+/// The number of requests after which the register and counter workloads switch to a new key. Short
+/// per-key histories keep the linearizability check fast.
 const REQUESTS_PER_KEY: usize = 60;
 
-/// The number of linearizable requests to start during a fault, and again after it.
+/// The number of linearizable requests in one phase of the test. At least one phase runs during
+/// each fault, and one after it.
 const REQUESTS_PER_PHASE: usize = 120;
 
-/// The documented limit for the headers of a response, even during a fault.
+/// The documented maximum size of a response's headers. The limit also applies during faults.
 const HEADER_BYTES_MAX: usize = 4096;
 
 const LOCK_TTL: Duration = Duration::from_millis(400);
 
-/// The documented limit for the delay of an expiry, for N = 3.
+/// The documented maximum delay between the end of a TTL and the expiry of the value, for N = 3.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +55,8 @@ struct SharedState {
     is_over: AtomicBool,
 }
 
-/// Stops the clients even if the test panics, so that their scope can end.
+/// A guard that stops the clients when it is dropped, so that their scoped threads finish even if
+/// the test panics.
 struct StopOnDrop<'a>(&'a SharedState);
 
 impl Drop for StopOnDrop<'_> {
@@ -60,11 +65,11 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// One request with all of its attempts.
+/// The timing and outcome of one request, including its retries.
 struct Exchange {
     sent: Duration,
     answered: Duration,
-    /// The definite response, if an attempt received one.
+    /// The final response, or `None` if no attempt received a definitive one.
     answer: Option<HttpResponse>,
     /// The number of attempts with an unknown outcome.
     unknown_attempts: usize,
@@ -108,7 +113,7 @@ impl<'a> Client<'a> {
         self.sequence += 1;
         let id = match self.rng.percent(50) {
             true => format!("{:016x}{:016x}", self.id, self.sequence),
-            // UUIDv7, from a millisecond that all clients share.
+            // Generate a UUIDv7 whose timestamp is the same for all clients.
             false => format!("0190a5c31f007abcb{:015x}", self.rng.bits() >> 4),
         };
         let path = format!("/v1/kv/{path}timeout=500ms");
@@ -144,7 +149,8 @@ impl<'a> Client<'a> {
         Exchange { sent, answered: self.shared.began.elapsed(), answer: None, unknown_attempts }
     }
 
-    /// Sends gets, deletes, and unconditional and conditional puts of unique numbers.
+    /// Sends a random mix of gets, deletes, unconditional puts and conditional puts. Each put
+    /// writes a unique number.
     fn run_register_workload(mut self) -> Vec<(usize, Step)> {
         let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
         while let Some(key) = self.next_key() {
@@ -196,7 +202,8 @@ impl<'a> Client<'a> {
         adds
     }
 
-    /// Acquires a lock whenever it is free, and leaves it to expire.
+    /// Repeatedly tries to acquire a lock, and returns the successful attempts. The lock is
+    /// released only by expiry.
     fn acquire_locks(mut self) -> Vec<Exchange> {
         let mut acquired = Vec::new();
         while self.next_key().is_some() {
@@ -341,8 +348,8 @@ fn check_registers(steps: &[(usize, Step)]) {
     }
 }
 
-/// Checks that every acknowledged increment returned a distinct sum, that sums follow real-time
-/// order, and that the total counts each increment at most once.
+/// Checks that every acknowledged increment returned a distinct sum, that the sums are consistent
+/// with real-time order, and that no increment was applied more than once.
 fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
     assert!(
         adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20,
@@ -366,7 +373,8 @@ fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
     }
 }
 
-/// Checks that no two acquisitions are closer than the TTL, and that revisions follow their order.
+/// Checks that lock acquisitions are at least one TTL apart, and that their revisions increase in
+/// acquisition order.
 fn check_locks(acquired: Vec<Exchange>) {
     assert!(acquired.len() >= 3, "the lock was acquired only {} times", acquired.len());
     let revision = |it: &Exchange| it.answer.as_ref()?.header("kvd-revision").parse::<u64>().ok();

@@ -9,7 +9,8 @@ use std::time::Duration;
 use tests::http::send_request;
 use tests::random_bytes;
 
-/// The pause before each request. It only limits the load and is not used for synchronization.
+/// The delay before each request. The delay limits the request rate and is not used for
+/// synchronization.
 const THINK_TIME: Duration = Duration::from_millis(15);
 
 pub(super) struct Client {
@@ -22,10 +23,10 @@ pub(super) struct Client {
 pub(super) struct Exchange {
     pub(super) sent_ms: u64,
     pub(super) answered_ms: u64,
-    /// The response, unless the cluster was unavailable.
+    /// The response, or `None` if the cluster was unavailable.
     pub(super) reply: Option<Reply>,
-    /// Whether an attempt without a definite response may have reached a node. This includes the
-    /// first attempt of a put or delete that nginx has repeated.
+    /// Whether an attempt may have reached a node without receiving a definitive response. This
+    /// includes the first attempt of a put or delete that nginx retried.
     pub(super) is_in_doubt: bool,
 }
 
@@ -52,7 +53,7 @@ impl Client {
         self.statuses.lock().unwrap().clone()
     }
 
-    /// Sends a request once. `path` starts with the keyspace.
+    /// Sends a request without retrying it. `path` is relative to `/v1/kv/`.
     pub(super) fn send(
         &self,
         (method, path): (&str, &str),

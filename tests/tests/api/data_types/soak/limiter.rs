@@ -1,4 +1,5 @@
-//! A fixed-window rate limiter whose clients share one key. The history is checked at the end.
+//! A fixed-window rate limiter workload in which all clients increment one key. The history is
+//! checked after the run.
 
 use super::client::{Client, Exchange};
 use crate::api::data_types::fixture::ttl;
@@ -8,15 +9,17 @@ use std::ops::RangeInclusive;
 const WINDOW: &str = "1s";
 const WINDOW_MS: u64 = 1000;
 
-/// How long an increment with an unknown outcome can affect results: its deadline, plus its own
-/// window and the window that it merges with.
+/// The period during which an increment with an unknown outcome can affect results. It is the sum
+/// of the request timeout and two windows: the increment's own window and the window that it may
+/// merge with.
 const INDETERMINATE_WINDOW_MS: u64 = 2000 + 2 * WINDOW_MS;
 
-/// The maximum delay of the end of a linearizable window: for each of the key's replicas, N + 2
-/// seconds after its restart plus a new TTL.
+/// The maximum delay before a window expires in a linearizable keyspace. Each of the key's three
+/// replicas can add N + 2 seconds after it restarts, plus one more TTL.
 const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 
-/// An increment, followed by the get that tells the limiter when the window ends.
+/// One call to the rate limiter: an increment, followed by a get that reads the window's expiry
+/// time.
 pub(super) struct LimiterCall {
     add: Exchange,
     get: Exchange,
@@ -34,7 +37,7 @@ pub(super) fn run(client: &Client, keyspace: &str) -> Vec<LimiterCall> {
     calls
 }
 
-/// An increment that may have been applied at any time in an interval.
+/// The time interval during which an increment may have been applied.
 struct Increment {
     from_ms: u64,
     to_ms: u64,
@@ -69,17 +72,19 @@ impl IncrementLog {
         sent.filter(move |add| add.to_ms >= from_ms)
     }
 
-    /// Returns the highest possible sum at `now_ms` of a window that started no earlier than
-    /// `start_ms`. The increment that started it may have missed concurrent increments, whose
-    /// window then merged with its own.
+    /// Returns an upper bound on the sum at `now_ms`, for a window that started at or after
+    /// `start_ms`.
+    ///
+    /// The bound includes increments that were concurrent with the window's first increment. They
+    /// may have started a separate window that was later merged with this one.
     fn max_sum(&self, start_ms: u64, now_ms: u64) -> i64 {
         let creators = self.overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
         self.overlapping(first_ms..=now_ms).count() as i64
     }
 
-    /// Returns the lowest possible sum at `now_ms` of the window that started at `start_ms`, or
-    /// `None` if no increment can have started it.
+    /// Returns a lower bound on the sum at `now_ms`, for the window that started at `start_ms`.
+    /// Returns `None` if no increment could have started a window at that time.
     fn min_sum(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
         let created_ms = self.overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
         let is_inside = |add: &&Increment| add.from_ms > created_ms && add.to_ms < now_ms;
@@ -88,7 +93,8 @@ impl IncrementLog {
     }
 }
 
-/// Checks every sum and expiry time, and returns a summary.
+/// Checks that every observed sum and expiry time is within its bounds, and returns a summary of
+/// the history.
 pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> String {
     let adds = IncrementLog::from_calls(clients);
     let delay_ms = if is_linearizable { EXPIRY_DELAY_MS } else { 0 };
@@ -115,7 +121,7 @@ pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> Stri
             (end_ms, seen) = (reply.expiry_ms().unwrap(), reply.sum());
             assert!(end_ms + delay_ms >= get.sent_ms, "the window should have ended: {get:?}");
             let least = adds.min_sum(end_ms - WINDOW_MS, get.sent_ms);
-            let least = least.unwrap_or_else(|| panic!("no add started this window: {get:?}"));
+            let least = least.unwrap_or_else(|| panic!("no increment could have started this window: {get:?}"));
             let (least, most) =
                 (least.max(floor), adds.max_sum(end_ms - WINDOW_MS, get.answered_ms));
             assert!((least..=most).contains(&seen), "{seen} is not in {least}..={most}: {get:?}");

@@ -1,7 +1,8 @@
-//! A session store and a rate limiter behind nginx, while nodes are killed and restarted.
+//! A soak test that runs a session store and a rate limiter behind nginx while nodes are killed and
+//! restarted.
 //!
-//! The keyspaces are strict or linearizable, because a sloppy quorum guarantees nothing about an
-//! individual response. The conformance test checks the state that sloppy keyspaces converge to.
+//! The keyspaces are strict or linearizable, because a sloppy quorum makes no guarantees about
+//! individual responses. The conformance test checks the final state of sloppy keyspaces.
 
 mod client;
 mod limiter;
@@ -23,8 +24,9 @@ const SESSION_KEYSPACES: [(&str, &str); 3] = [
 const LIMITER_KEYSPACES: [(&str, &str); 2] =
     [("limits", "--mode strict"), ("limits-exact", "--mode linearizable")];
 
-/// How long a node stays down, and how long all nodes then stay up. nginx avoids a failed node for
-/// 10 seconds, so a faster cycle would leave it without any.
+/// The duration of each phase of the fault cycle, in which one node is down and then all nodes are
+/// up. nginx avoids a failed node for 10 seconds, so a faster cycle would leave it with no
+/// available upstream.
 const PHASE: Duration = Duration::from_secs(2);
 
 #[test(long, needs(NGINX))]

@@ -1,4 +1,5 @@
-//! A session store with sliding expiry. Each response is checked as it arrives.
+//! A session store workload with sliding expiry. Each response is checked as soon as it is
+//! received.
 
 use super::client::{Client, Exchange};
 use crate::api::data_types::fixture::{Key, race, ttl};
@@ -9,12 +10,13 @@ use tests::rng::Rng;
 const TTL: &str = "1500ms";
 const TTL_MS: u64 = 1500;
 
-/// The activity of one session store client in its keyspace.
+/// The statistics and deleted sessions that one session store client has recorded.
 #[derive(Default)]
 pub(super) struct SessionStore {
     sessions: usize,
     touches: usize,
-    /// The number of reads that found a session only because it had been touched.
+    /// The number of reads that found a session after its original expiry time, because a touch had
+    /// extended it.
     extended_reads: usize,
     expired: usize,
     /// The number of sessions that were abandoned because the outcome of a write was unknown.
@@ -28,11 +30,12 @@ struct Session {
     path: String,
     value: String,
     context: String,
-    /// The possible expiry times.
+    /// The range in which the session's expiry time must lie.
     expiry_ms: RangeInclusive<u64>,
-    /// The latest expiry time that the value could have without a touch.
+    /// The latest possible expiry time of the value if it had never been touched.
     untouched_expiry_ms: u64,
-    /// The earliest expiry time set by an indeterminate touch, which may still take effect.
+    /// The earliest expiry time requested by a touch with an unknown outcome. Such a touch may
+    /// still take effect later.
     indeterminate_expiry_ms: Option<u64>,
 }
 
@@ -107,7 +110,7 @@ impl SessionStore {
         }
     }
 
-    /// Checks a read of the session. Returns false if the session has expired.
+    /// Reads the session and checks the response. Returns false if the session has expired.
     fn read(&mut self, client: &Client, session: &mut Session) -> bool {
         let get = client.send(("GET", &session.path), &[], "");
         let Some(reply) = &get.reply else { return true };
@@ -120,7 +123,7 @@ impl SessionStore {
         let expiry_ms = reply.expiry_ms().unwrap();
         let is_possible = session.expiry_ms.contains(&expiry_ms)
             && (get.sent_ms..=get.answered_ms + TTL_MS).contains(&expiry_ms);
-        assert!(is_possible, "wrong expiry of {session:?}: {get:?}");
+        assert!(is_possible, "unexpected expiry time for {session:?}: {get:?}");
         self.extended_reads += usize::from(get.sent_ms > session.untouched_expiry_ms);
         true
     }
@@ -158,7 +161,8 @@ impl Session {
         })
     }
 
-    /// Accounts for concurrent touches, of which any may win. Returns how many were acknowledged.
+    /// Updates the expected expiry after concurrent touches, any one of which may win. Returns the
+    /// number of acknowledged touches.
     fn record_touches(&mut self, touches: &[Exchange]) -> usize {
         let acknowledged = || touches.iter().filter(|touch| touch.status() == Some(204));
         touches.iter().for_each(|touch| self.check_touch(touch, *self.expiry_ms.start()));
@@ -170,7 +174,8 @@ impl Session {
         acknowledged().count()
     }
 
-    /// Accounts for a touch that applied either to this value or to the one that it replaced.
+    /// Updates the expected expiry after a touch that raced with a put. The touch may have applied
+    /// to either the new value or the replaced one.
     fn record_racing_touch(&mut self, touch: &Exchange, replaced_expiry_ms: u64) {
         self.check_touch(touch, replaced_expiry_ms);
         self.widen(touch);
@@ -182,7 +187,7 @@ impl Session {
             Some(404) => touch.answered_ms >= earliest_expiry_ms,
             Some(_) => false,
         };
-        assert!(is_right, "wrong response for {self:?}: {touch:?}");
+        assert!(is_right, "unexpected response to a touch of {self:?}: {touch:?}");
     }
 
     /// Widens the range of possible expiry times to include those that a touch may have set.
