@@ -1,4 +1,5 @@
-//! Measures the time to render 1,000 nodes and the CPU usage while monitoring 12 nodes.
+//! Benchmarks kvtop's rendering time for a 1,000-node cluster, and its CPU usage while monitoring a
+//! 12-node cluster.
 //!
 //! Run it with `cargo bench -p kvtop`. The results are documented in docs/reference/kvtop.md.
 
@@ -74,8 +75,8 @@ fn format_median_and_max(times: impl Iterator<Item = Duration>) -> String {
     format!("{:.1} {:.1}", times[times.len() / 2], times[times.len() - 1])
 }
 
-/// Measures the CPU usage of the kvtop binary against twelve fake nodes, in a terminal provided by
-/// `script`.
+/// Measures the CPU usage of the kvtop binary while it monitors twelve fake nodes. kvtop runs in a
+/// pseudo-terminal provided by the `script` utility.
 fn measure_cpu_usage() {
     let (sender, scene) = watch::channel(Arc::new(Scene::new(12, &[7])));
     let fakes: Vec<FakeNode> =

@@ -98,7 +98,8 @@ fn to_svg(frame: &Buffer, background: Background) -> String {
     out + "</svg>\n"
 }
 
-/// Draws a run of cells that have the same style and kind: first the background, then the content.
+/// Draws a run of adjacent cells that share a style and a glyph kind. The background is drawn
+/// first, then the content.
 fn draw_run(
     out: &mut String,
     cells: &[Cell],

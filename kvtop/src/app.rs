@@ -21,7 +21,8 @@ use crate::state::{
 };
 use std::collections::BTreeMap;
 
-/// Bounds of the sampling interval. They match the bounds that the server enforces.
+/// The minimum sampling interval. It and [`INTERVAL_MAX`] match the bounds that the server
+/// enforces.
 pub const INTERVAL_MIN: Millis = 250;
 pub const INTERVAL_MAX: Millis = 60_000;
 
@@ -41,19 +42,19 @@ const PAGE_ROWS: isize = 10;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     None,
-    /// Change the sampling interval.
+    /// Change the sampling interval to the given value.
     Interval(Millis),
     /// Enable or disable mouse reporting in the terminal.
     Mouse(bool),
-    /// Copy this text to the clipboard.
+    /// Copy the given text to the clipboard.
     Copy(String),
-    /// Send a request to the cluster, tagged with this request ID.
+    /// Send an admin request to the cluster. The first field is the request ID.
     Send(u64, AdminRequest),
-    /// Run kvctl with this run ID and these arguments, replacing any running command.
+    /// Run kvctl, replacing any running command. The fields are the run ID and the arguments.
     Run(u64, Vec<String>),
     /// Stop the running kvctl command.
     Stop,
-    /// Look up completions for the last of these arguments.
+    /// Look up tab completions for the last of the given kvctl arguments.
     Complete(Vec<String>),
     Quit,
 }
@@ -65,12 +66,13 @@ pub enum Permissions {
     None,
     /// Only read-only commands are allowed.
     Read,
-    /// All commands are allowed on the cluster whose ID starts with `cluster_id`. If the profile is
-    /// protected, `protected` holds its name, which the user must type to confirm a change.
+    /// All commands are allowed, but only on the cluster whose ID starts with `cluster_id`. If the
+    /// profile is protected, `protected` holds the profile name, which the user must type to
+    /// confirm a change.
     Admin { cluster_id: String, protected: Option<String> },
 }
 
-/// The view that fills the screen.
+/// The view that is currently displayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Screen {
     Overview,
@@ -86,7 +88,8 @@ pub enum Screen {
 }
 
 impl Screen {
-    /// Returns the details that this screen needs in addition to cluster samples.
+    /// Returns the extra data that must be polled for this screen, in addition to the periodic
+    /// cluster samples.
     fn required_details(self) -> DetailQuery {
         let none = DetailQuery::default();
         match self {
@@ -130,7 +133,7 @@ pub struct App {
     pub interval: Millis,
     pub connection: ConnectionState,
     pub attempt: Option<ConnectAttempt>,
-    /// The last endpoint that could not be reached, and the reason.
+    /// The endpoint of the last failed connection attempt, and the reason for the failure.
     pub failure: Option<(String, String)>,
     pub screen: Screen,
     /// The screen that Esc returns to from the node detail view.
@@ -142,9 +145,10 @@ pub struct App {
     pub moves_scroll: usize,
     /// Scroll offset of the log view.
     pub log_scroll: usize,
-    /// The selected keyspace. The first keyspace is used if this is `None` or no longer exists.
+    /// The name of the selected keyspace. If it is `None` or the keyspace no longer exists, the
+    /// first keyspace is selected.
     keyspace: Option<String>,
-    /// Number of samples received.
+    /// Number of cluster samples received so far.
     pub samples: usize,
     /// The filter that nodes and log entries must match to be shown.
     pub filter: Filter,
@@ -164,22 +168,25 @@ pub struct App {
     pub mouse: bool,
     /// Index into [`SPANS`] of the current chart span.
     span: usize,
-    /// The time range that charts are zoomed to. It overrides the span.
+    /// The time range that charts are zoomed to, if any. It takes precedence over `span`.
     range: Option<(Millis, Millis)>,
-    /// The chart times at which a mouse drag started and where it is now.
+    /// The mouse drag in progress on a chart, as the timestamps under its start position and its
+    /// current position.
     dragged: Option<(Millis, Millis)>,
     /// The latest notice shown in the footer, and the time it was posted.
     notice: Option<(String, Millis)>,
     live: Option<Cluster>,
     past: SampleHistory,
-    /// The frozen cluster state shown while paused, and the time it refers to.
+    /// The snapshot of the cluster state that is displayed while updates are paused, and the
+    /// snapshot's timestamp.
     frozen: Option<(Cluster, Millis)>,
     /// Display order of the nodes.
     order: Vec<Uid>,
 }
 
 impl App {
-    /// Creates a dashboard that is about to try `endpoints` in order.
+    /// Creates the initial dashboard state, which shows a connection attempt to the first of
+    /// `endpoints`.
     pub fn new(endpoints: &[String], interval: Millis, now: Millis) -> Self {
         let attempt = endpoints.first().map(|endpoint| ConnectAttempt {
             endpoint: endpoint.clone(),
@@ -277,8 +284,9 @@ impl App {
         self.frozen.as_ref().map(|(_, since)| *since)
     }
 
-    /// Returns the displayed time. It stops while paused, and at the last sample while the
-    /// connection is lost.
+    /// Returns the timestamp that the display represents. This is the time of the pause while
+    /// updates are paused, the time of the last sample while disconnected, and the current time
+    /// otherwise.
     pub fn displayed_time(&self) -> Millis {
         let last =
             self.live.as_ref().filter(|_| self.is_stale()).map(|cluster| cluster.received_at);
@@ -290,7 +298,7 @@ impl App {
         matches!(self.connection, ConnectionState::Lost { .. })
     }
 
-    /// Returns the age of the last sample.
+    /// Returns the time elapsed since the last cluster sample was received.
     pub fn age(&self) -> Option<Millis> {
         self.live.as_ref().map(|cluster| self.now.saturating_sub(cluster.received_at))
     }
@@ -308,8 +316,9 @@ impl App {
         self.reset_order();
     }
 
-    /// Returns the details that the current screen needs in addition to cluster samples. The layout
-    /// is large, so it is requested only when the cluster reports a different layout ID.
+    /// Returns the extra data that must be polled for the current screen, in addition to the
+    /// periodic cluster samples. The layout is large, so it is requested only when the cluster's
+    /// layout ID differs from the cached one.
     pub fn required_details(&self) -> DetailQuery {
         let details = self.screen.required_details();
         let layout = details.layout && self.is_ring_outdated();
@@ -317,7 +326,8 @@ impl App {
         DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
-    /// Returns the details that all screens need, so that a recording can be replayed in any view.
+    /// Returns a query for the extra data of every screen, so that a recording can be replayed in
+    /// any view.
     pub fn all_details(&self) -> DetailQuery {
         DetailQuery {
             partitions: true,

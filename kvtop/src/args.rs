@@ -158,16 +158,17 @@ pub enum OutputFormat {
 /// Options for connecting to the cluster.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// The endpoints to try first.
+    /// The seed endpoints, from which the other nodes are discovered.
     pub endpoints: Vec<String>,
-    /// The TLS files. They are reloaded for every connection, because a dashboard can stay open for
-    /// longer than a certificate is valid.
+    /// The paths of the TLS files. The files are reloaded for every connection, because a dashboard
+    /// can stay open for longer than a certificate is valid.
     pub tls: ClientFiles,
     /// Name of the profile in use, if there is one.
     pub profile: Option<String>,
     /// Whether the user must type the profile name to confirm a change.
     pub protected: bool,
-    /// A prefix of the cluster ID that the profile is restricted to. Empty matches any cluster.
+    /// The prefix that the cluster ID must have for this profile to be used. An empty prefix
+    /// matches any cluster.
     pub cluster_id: String,
 }
 
@@ -310,18 +311,18 @@ fn parse_interval(text: &str) -> Result<Millis, String> {
     if (INTERVAL_MIN..=INTERVAL_MAX).contains(&millis) {
         Ok(millis)
     } else {
-        Err("expected 0.25s to 60s".into())
+        Err("expected an interval between 0.25s and 60s".into())
     }
 }
 
 fn parse_sampling_time(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
-    if time <= Duration::from_secs(3_600) { Ok(time) } else { Err("expected at most 1h".into()) }
+    if time <= Duration::from_secs(3_600) { Ok(time) } else { Err("expected a duration of at most 1h".into()) }
 }
 
 fn parse_speed(text: &str) -> Result<f64, String> {
     let speed = text.parse().ok().filter(|speed| (0.1..=1000.0).contains(speed));
-    speed.ok_or_else(|| "expected 0.1 to 1000".into())
+    speed.ok_or_else(|| "expected a speed factor between 0.1 and 1000".into())
 }
 
 /// Parses a duration. A number without a unit is in seconds.

@@ -31,7 +31,8 @@ impl AdminAction {
         }
     }
 
-    /// Returns a description of the effects, for actions that have no plan.
+    /// Returns the lines that describe the action's effects in the confirmation dialog. The list is
+    /// empty for planned changes, because the plan is shown instead.
     pub fn effects(&self) -> &'static [&'static str] {
         match self {
             Self::Change(_) => &[],
@@ -52,8 +53,8 @@ impl AdminAction {
         }
     }
 
-    /// Returns the name of the affected node, keyspace or operation. Empty for cluster-wide
-    /// actions.
+    /// Returns the name of the node, keyspace or operation that the action affects, or an empty
+    /// string for a cluster-wide action.
     pub fn target(&self) -> &str {
         match self {
             Self::Change(change) => match change {
@@ -106,7 +107,8 @@ fn change_command(change: &ChangeKind) -> String {
 /// A prompt for the arguments that an action needs from the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Prompts for a new node in one of these zones.
+    /// Prompts for the name, address and zone of a new node. `zones` lists the cluster's existing
+    /// zones.
     Add {
         zones: Vec<String>,
     },
@@ -170,7 +172,7 @@ impl Form {
             }),
             Self::Weight { node } => {
                 let weight = text.trim().parse().ok().filter(|weight: &u32| *weight > 0);
-                let weight = weight.ok_or("expected an integer of 1 or more")?;
+                let weight = weight.ok_or("invalid weight: expected an integer of at least 1")?;
                 ChangeKind::Set(SetNode {
                     node: node.clone(),
                     weight: Some(weight),
@@ -186,7 +188,7 @@ impl Form {
 pub enum AdminRequest {
     /// Computes the plan for a change without applying it.
     Plan(ChangeKind),
-    /// Applies a plan, provided that it is still current.
+    /// Applies a plan, unless the cluster has changed since the plan was computed.
     Apply(Box<Plan>),
     /// Performs an action that needs no plan.
     Perform(AdminAction),
@@ -198,9 +200,10 @@ pub enum AdminResponse {
     Planned(Box<Plan>),
     /// The plan was out of date, so nothing was changed. Contains a new plan for the same change.
     Stale(Box<Plan>),
-    /// The action has completed or started.
+    /// The action completed or was started. Contains the message to display.
     Done(String),
-    /// The request failed. The lines give the error, its cause, the resulting state and advice.
+    /// The request failed. Contains the lines to display: the error, its cause, the resulting state
+    /// and a suggested next step.
     Failed(Vec<String>),
 }
 

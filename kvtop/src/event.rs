@@ -17,7 +17,7 @@ pub enum Event {
     Typed(Edit),
     /// A clickable region was clicked.
     Click(ClickTarget),
-    /// The mouse was dragged to this time in a chart.
+    /// The mouse was dragged within a chart. Contains the timestamp under the pointer.
     Dragged(Millis),
     /// The mouse button was released.
     MouseReleased,
@@ -27,19 +27,20 @@ pub enum Event {
     Feed(FeedEvent),
     /// An update from a recording, with the time at which it was recorded.
     Replayed(FeedEvent, Millis),
-    /// The response to the admin request with this ID.
+    /// The response to an admin request. The first field is the request ID.
     AdminResponse(u64, AdminResponse),
-    /// Output lines from the kvctl command with this run ID.
+    /// Output lines from a kvctl command. The first field is the run ID.
     CommandOutput(u64, Vec<String>),
-    /// The kvctl command with this run ID exited with the described status.
+    /// A kvctl command exited. The fields are the run ID and a description of the exit status.
     CommandExited(u64, String),
-    /// The typed words, and the completion candidates for the last one.
+    /// The result of a tab completion. The fields are the typed words and the candidates for the
+    /// last word.
     Completions(Vec<String>, Vec<String>),
 }
 
 impl Event {
-    /// Translates a key press into an event, if the key is bound. While `typing`, editing keys take
-    /// precedence over actions.
+    /// Translates a key press into an event, or returns `None` if the key is not bound. If `typing`
+    /// is true, text editing keys take precedence over action bindings.
     pub fn from_key(key: KeyEvent, typing: bool) -> Option<Self> {
         let action = keymap::action(key).map(Self::Key);
         match keymap::edit(key).filter(|_| typing) {
@@ -52,13 +53,14 @@ impl Event {
 /// The effect of clicking a region of the screen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClickTarget {
-    /// Acts like a key press.
+    /// Performs the given action, as if its key had been pressed.
     Key(Action),
     /// Selects a node, or opens it if it is already selected.
     Node(Uid),
-    /// Sorts by a column, or reverses the order if already sorted by it.
+    /// Sorts by the given column, or reverses the order if the table is already sorted by that
+    /// column.
     Sort(SortColumn),
-    /// Shows the cluster as of this time.
+    /// Shows the cluster state as of the given timestamp.
     Time(Millis),
     /// Focuses a dialog row or button, or activates it if it already has the focus.
     DialogItem(usize),
@@ -67,30 +69,32 @@ pub enum ClickTarget {
 /// An update from the network task.
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
-    /// A connection to endpoint number `position` of `total` is being attempted.
+    /// A connection attempt has started. `position` is the endpoint's one-based position among the
+    /// `total` endpoints to try.
     Trying { endpoint: String, position: usize, total: usize },
     /// A connection attempt failed.
     Failed { endpoint: String, reason: String },
-    /// All endpoints failed. The feed retries after a delay.
+    /// The connection attempts to all endpoints failed. The feed retries after a delay.
     Exhausted,
     /// The cluster state as seen by the connected node.
     Sample(Box<ClusterView>),
-    /// The replicas of each partition. Fetched only when a view needs them.
+    /// The replica status of every partition. It is fetched only while a view needs it.
     Partitions(Box<PartitionsReply>),
-    /// The anti-entropy status. Fetched only when a view needs it.
+    /// The anti-entropy status of every node. It is fetched only while a view needs it.
     Repair(Box<RepairReply>),
-    /// The layout. Fetched only when a view needs it.
+    /// The cluster layout. It is fetched only while a view needs it.
     Layout(Box<LayoutView>),
-    /// Current and past operations. Fetched only when a view needs them.
+    /// The list of running and finished operations. It is fetched only while a view needs it.
     Ops(Box<OpsReply>),
-    /// Whether each node is safe to stop. Fetched only when a view needs it.
+    /// A report of whether each node can be stopped safely. It is fetched only while a view needs
+    /// it.
     Safety(Box<SafetyReply>),
-    /// The event logs of all nodes. Fetched only when a view needs them. The reply lists no nodes
-    /// if the connected node does not support the request.
+    /// The event logs of all nodes, which are fetched only while a view needs them. The reply is
+    /// empty if the connected node does not support the events RPC.
     Events(Box<EventsReply>),
-    /// The effects of alternative quorum settings for a keyspace. Fetched only when a view needs
-    /// them.
+    /// The availability of a keyspace under its current and alternative quorum settings. It is
+    /// fetched only while a view needs it.
     QuorumOptions(QuorumOptions),
-    /// The sample stream ended.
+    /// The stream of cluster samples from `endpoint` ended.
     Lost { endpoint: String, reason: String },
 }

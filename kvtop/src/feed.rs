@@ -1,6 +1,8 @@
-//! The network task. It finds a responsive node, streams that node's view of the cluster, and fails
-//! over to another node when the stream ends. It runs concurrently with the input loop and reports
-//! to it only through events.
+//! The network task, which supplies the dashboard with cluster data.
+//!
+//! The task connects to a responsive node, streams that node's view of the cluster, and fails over
+//! to another node when the stream ends. It runs concurrently with the input loop and reports to it
+//! only through events.
 
 mod change;
 mod details;
@@ -24,22 +26,26 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Capacity of the event channel to the input loop. The network task waits when it is full.
+/// Capacity of the event channel to the input loop. The network task blocks while the channel is
+/// full.
 const EVENTS_MAX: usize = 16;
 
-/// Timeout for connecting to a node, and separately for its response.
+/// Timeout for connecting to a node. The same timeout applies separately to the node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before the next endpoint is tried in parallel with those still pending.
+/// Delay between starting connection attempts to successive endpoints. Earlier attempts continue
+/// concurrently.
 const CONNECT_STAGGER: Duration = Duration::from_millis(200);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// A stream is considered lost after this much silence or three intervals, whichever is longer.
+/// Minimum idle timeout of the sample stream. The effective timeout is this value or three sampling
+/// intervals, whichever is longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 
-/// In clusters with more nodes than this, only the last 30 minutes of events are requested.
+/// The largest cluster size, in nodes, for which the full event logs are requested. For larger
+/// clusters, only the last 30 minutes of events are requested.
 const ALL_EVENTS_NODES_MAX: usize = 50;
 
 /// The input loop's handle to the feed. Dropping it stops the network task.
@@ -50,7 +56,8 @@ pub struct FeedHandle {
     details: watch::Sender<DetailQuery>,
     /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
-    /// The sender for admin responses. It is weak so that the channel closes when the feed ends.
+    /// The sender for admin responses. It is a weak sender, so it does not keep the event channel
+    /// open after the feed ends.
     responses: mpsc::WeakSender<Event>,
 }
 
@@ -72,7 +79,7 @@ impl FeedHandle {
         self.interval.send_replace(interval);
     }
 
-    /// Sets the details to poll in addition to the samples.
+    /// Sets the extra data that the feed polls in addition to the cluster samples.
     pub fn set_details(&self, wanted: DetailQuery) {
         self.details.send_if_modified(|now| {
             let changes = *now != wanted;
@@ -82,7 +89,7 @@ impl FeedHandle {
     }
 }
 
-/// Starts the network task, which first tries the endpoints in `options`.
+/// Spawns the network task, which starts by connecting to the endpoints in `options`.
 pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
@@ -106,7 +113,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
 struct ClusterWatcher {
     configured: Vec<String>,
     tls: ClientFiles,
-    /// Addresses of all members, with nodes that are up first.
+    /// The addresses of all cluster members. Nodes that are up are listed first.
     discovered: Vec<String>,
     /// ID of the monitored cluster.
     cluster: Option<Vec<u8>>,
@@ -157,8 +164,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Returns the first node to respond. A node that belongs to another cluster or to no cluster
-    /// is used only if no other node responds.
+    /// Connects to the first node that responds. A node that belongs to another cluster or to no
+    /// cluster is used only if no member of the monitored cluster responds.
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.endpoints(lost);
         let total = endpoints.len();
@@ -190,8 +197,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Forwards the node's samples until the stream ends. Returns the number of samples and the
-    /// reason why the stream ended.
+    /// Forwards the node's cluster samples to the input loop until the stream ends. Returns the
+    /// number of samples forwarded and the reason that the stream ended.
     async fn stream_samples(&mut self, found: NodeConnection) -> (usize, String) {
         let mut admin = found.client.admin();
         // Dropping the set aborts the polling task when this connection ends.
@@ -229,7 +236,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Forwards a sample and returns the sequence number of its last event.
+    /// Forwards a cluster sample to the input loop. Returns the highest sequence number among the
+    /// sample's log events.
     async fn forward_sample(&mut self, view: ClusterView) -> u64 {
         self.discover_members(&view);
         let last_event = view.events.iter().map(|event| event.seq).max().unwrap_or(0);
@@ -254,8 +262,9 @@ impl ClusterWatcher {
         !view.id.is_empty() && self.cluster.as_ref().is_none_or(|id| *id == view.id)
     }
 
-    /// Returns the distinct endpoints in the order to try them: members that are up, other members,
-    /// then the configured endpoints. The endpoint that was just lost comes last.
+    /// Returns the deduplicated endpoints in the order in which to try them: members that are up,
+    /// then the other members, then the configured endpoints. The endpoint `lost`, whose connection
+    /// just failed, is moved to the end.
     fn endpoints(&self, lost: Option<&str>) -> Vec<String> {
         let mut endpoints: Vec<String> = Vec::new();
         for endpoint in self.discovered.iter().chain(&self.configured) {
@@ -273,15 +282,15 @@ impl ClusterWatcher {
     }
 }
 
-/// Returns the start time for event requests. It is limited in large clusters, whose nodes together
-/// retain more events than a user could read.
+/// Returns the timestamp from which to fetch log events. In a large cluster only recent events are
+/// fetched, because the nodes together retain more events than a user could read.
 fn events_start(view: &ClusterView) -> events::StartTime {
     let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
     events::StartTime(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
 }
 
-/// Connects to a node and fetches its cluster view. A frozen process still accepts connections, so
-/// only a response counts as success.
+/// Connects to a node and fetches its view of the cluster. A hung process still accepts
+/// connections, so the attempt succeeds only once the node has responded.
 async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
@@ -310,7 +319,7 @@ async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, 
     }
 }
 
-/// Returns a random duration between 50% and 100% of `pause`, so that many dashboards do not
+/// Returns a random duration between 50% and 100% of `backoff`, so that multiple dashboards do not
 /// reconnect in lockstep.
 fn jittered(pause: Duration) -> Duration {
     let random = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;

@@ -58,7 +58,7 @@ pub enum Edit {
     /// Moves to the previous history entry or row.
     Previous,
     Next,
-    /// Completes the last word as far as it is unambiguous.
+    /// Completes the last word to the longest common prefix of the candidates.
     Complete,
 }
 
@@ -84,7 +84,7 @@ impl Edit {
 #[derive(Debug)]
 pub struct Binding {
     pub action: Action,
-    /// The key names as displayed.
+    /// The names of the bound keys, as shown on the help screen.
     pub keys: &'static str,
     pub description: &'static str,
     /// The short hint for the footer, or an empty string if the binding has none.
@@ -92,7 +92,7 @@ pub struct Binding {
     codes: &'static [KeyCode],
 }
 
-/// All key bindings except Ctrl-C, which also maps to [`Action::Quit`].
+/// The table of key bindings. Ctrl-C is handled separately and also maps to [`Action::Quit`].
 pub const BINDINGS: [Binding; 34] = [
     Binding {
         action: Action::Down,

@@ -2,8 +2,9 @@
 
 pub use proto::shell::split as words;
 
-/// Commands that change neither the cluster nor its data. Any unlisted command is assumed to make
-/// changes, because a newer kvctl may have commands that kvtop does not know.
+/// The kvctl commands that change neither the cluster nor its data. Any command that is not listed
+/// is assumed to make changes, because a newer kvctl may have commands that were added after this
+/// version of kvtop.
 pub const READ_ONLY_COMMANDS: [&str; 30] = [
     "certs list",
     "check",
@@ -40,8 +41,9 @@ pub const READ_ONLY_COMMANDS: [&str; 30] = [
 /// Read-only commands that have no subcommands and take no positional arguments.
 const READ_ONLY_REPORTS: [&str; 2] = ["status", "version"];
 
-/// Returns whether a command is read-only. The command name must come first, because only kvctl
-/// knows whether a preceding flag takes a value.
+/// Returns whether a kvctl command is read-only. A command that starts with a flag is never
+/// considered read-only, because kvtop cannot tell whether the next word is the flag's value or the
+/// command name.
 pub fn is_read_only(words: &[String]) -> bool {
     let name = |count: usize| words.get(..count).map(|words| words.join(" "));
     let known =

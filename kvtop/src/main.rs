@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
-/// Maximum interval between redraws, which keeps the displayed ages current.
+/// Maximum interval between redraws. Periodic redraws keep the elapsed times on screen up to date.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Maximum time that a redraw is deferred in order to batch queued events.
@@ -165,7 +165,8 @@ async fn run_event_loop(
     }
 }
 
-/// The event source, and the optional recorder that events are copied to.
+/// The source of feed events, which is either the network or a recording, together with an optional
+/// recorder that saves the events.
 struct EventSource {
     feed: feed::FeedHandle,
     /// The playback clock, when replaying a recording.
@@ -200,8 +201,8 @@ impl EventSource {
         current_time(self.clock)
     }
 
-    /// Requests the details for the current view. While recording, requests the details for all
-    /// views so that the replay can show any of them.
+    /// Tells the feed which details to poll for the current view. While recording, the details of
+    /// every view are polled, so that any view can be opened during replay.
     fn request_details(&self, app: &App) {
         self.feed.set_details(if self.recorder.is_some() {
             app.all_details()
@@ -210,8 +211,8 @@ impl EventSource {
         });
     }
 
-    /// Records a feed event. A write error, such as a full disk, stops the recording but not the
-    /// dashboard.
+    /// Appends a feed event to the recording. If the write fails, for example because the disk is
+    /// full, recording stops but the dashboard keeps running.
     fn record(&mut self, event: &Event) {
         if let (Event::Feed(feed), Some(recorder)) = (event, &mut self.recorder)
             && recorder.append(feed, now()).is_err()

@@ -19,11 +19,12 @@ use tokio::time::{Instant, timeout_at};
 /// Timeout for the first sample.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Extra time to wait, after the sampling period, for the view's details and for the second sample
-/// that rates require.
+/// Maximum additional time to wait after the sampling period if data is still missing. The frame
+/// needs the view's details, and at least two samples to compute rates.
 const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Collects samples for the duration `sampling`. Returns an error message if no node is reachable.
+/// Collects cluster samples for the duration given by `sampling`. Returns an error message if no
+/// node is reachable.
 pub async fn collect(
     mut app: App,
     mut feed: feed::FeedHandle,
@@ -90,8 +91,8 @@ pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     text
 }
 
-/// Returns the data behind the frame as JSON. Unknown values are `null`, and 64-bit IDs are
-/// strings.
+/// Returns the data that the frame displays, as JSON. Unknown values are encoded as `null`, and
+/// 64-bit IDs as strings.
 pub fn json(app: &App) -> Value {
     let Some(cluster) = app.cluster() else {
         return Value::Null;
@@ -153,7 +154,8 @@ pub fn json(app: &App) -> Value {
     })
 }
 
-/// Returns whether rates are available and all details that the view needs have arrived.
+/// Returns whether enough data has arrived to print the frame: request rates, and all details that
+/// the view needs.
 fn is_complete(app: &App) -> bool {
     let needed = app.required_details();
     app.cluster().is_some_and(|cluster| {
@@ -235,7 +237,7 @@ fn keyspace_json(view: &KeyspaceView) -> Value {
     })
 }
 
-/// Returns the JSON summary of a running operation, as included in every cluster sample.
+/// Converts the summary of a running operation, which is part of every cluster sample, to JSON.
 fn op_summary_json(op: &OpSummary) -> Value {
     json!({
         "op": op.id,
@@ -248,7 +250,8 @@ fn op_summary_json(op: &OpSummary) -> Value {
     })
 }
 
-/// Returns the JSON details of an operation. Total bytes, rate and ETA are `null` while unknown.
+/// Converts an operation to JSON. The total size, transfer rate and ETA are `null` until they are
+/// known.
 fn op_json(op: &Op) -> Value {
     let known = |value: u64| (value > 0).then_some(value);
     json!({

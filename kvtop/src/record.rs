@@ -1,5 +1,5 @@
-//! The recording format: every feed event with its timestamp. Replaying a recording draws the same
-//! frames as the original session.
+//! The recording file format. A recording stores every feed event with its timestamp, so replaying
+//! it draws the same frames as the original session.
 //!
 //! A file starts with `MAGIC`. Each record consists of a timestamp (u64), a kind (u8) and a body
 //! length (u32), all little-endian, followed by the body. The body is a protobuf message, or JSON
@@ -19,7 +19,7 @@ const MAGIC: &[u8; 8] = b"kvtop\0\0\x01";
 /// indicates corruption.
 const RECORD_BYTES_MAX: u32 = proto::MESSAGE_BYTES_MAX as u32;
 
-/// Writes a recording.
+/// A writer that appends feed events to a recording.
 #[derive(Debug)]
 pub struct Recorder<W> {
     out: W,
@@ -72,8 +72,8 @@ impl<R: Read> RecordingReader<R> {
         }
     }
 
-    /// Returns the next record, or `None` at the end of the file. A truncated final record counts
-    /// as the end.
+    /// Returns the next record, or `None` at the end of the file. A truncated final record is
+    /// treated as the end of the file.
     pub fn read(&mut self) -> io::Result<Option<(Millis, FeedEvent)>> {
         let mut head = [0; 13];
         if !was_fully_read(self.input.read_exact(&mut head))? {

@@ -12,13 +12,15 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Capacity of the event channel to the input loop. The command blocks when it is full.
+/// Capacity of the event channel to the input loop. While the channel is full, the command's output
+/// is not read, so the command blocks.
 const EVENTS_MAX: usize = 16;
 
 /// Size of the buffer for reading the command's output.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Longer output lines are truncated, because a value can be several megabytes.
+/// Maximum length of an output line, in bytes. Longer lines are truncated, because a printed value
+/// can be several megabytes long.
 const LINE_BYTES_MAX: usize = 4 * 1024;
 
 /// Maximum number of endpoints passed to a command.
@@ -55,8 +57,8 @@ impl CommandRunner {
         Self { events, sender, variables, configured_endpoints: given, running: None }
     }
 
-    /// Runs kvctl with the arguments `words` under the run ID `number`. `discovered` lists the
-    /// known node addresses.
+    /// Runs kvctl with the arguments `words`, and tags its events with `run_id`. `discovered` lists
+    /// the addresses of the known nodes.
     pub fn run(&mut self, number: u64, words: Vec<String>, discovered: Vec<String>) {
         self.stop();
         let (command, sender) = (self.command(discovered), self.sender.clone());
@@ -114,8 +116,8 @@ impl CommandRunner {
     }
 }
 
-/// Returns the path of the kvctl in the same directory as kvtop, since the two are installed
-/// together. Falls back to searching `PATH`.
+/// Returns the path of the kvctl binary. Prefers the binary in the same directory as kvtop, because
+/// the two are installed together, and otherwise relies on a `PATH` lookup.
 fn kvctl_path() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join("kvctl")));

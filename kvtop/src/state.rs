@@ -50,9 +50,9 @@ pub type Uid = Vec<u8>;
 /// Node statistics older than this are considered stale.
 pub const STATS_AGE_MAX: Millis = 5_000;
 
-/// Disk usage, in percent, at which a node gets a warning. It matches kvd's default warning
-/// threshold. Whether a node rejects writes is reported by the node itself and never inferred from
-/// disk usage.
+/// The disk usage, in percent, at which a node is shown with a warning. It matches kvd's default
+/// warning threshold. kvtop does not use it to infer that a node rejects writes, because the node
+/// reports that state itself.
 pub const DISK_WARN_PERCENT: u64 = 85;
 
 /// The warning and critical thresholds for a node's deviation from its fair share.
@@ -92,11 +92,11 @@ impl Severity {
 /// The cluster as seen by the connected node, with data derived from earlier samples.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// The latest sample, with its nodes moved to [`Self::nodes`]. Each node carries a liveness
-    /// state for every peer, so in a large cluster copying them would take longer than drawing a
-    /// frame.
+    /// The latest cluster sample. Its node list has been moved into [`Self::nodes`] to avoid a
+    /// copy: each node carries a liveness state for every peer, so in a large cluster copying the
+    /// list would take longer than drawing a frame.
     pub view: ClusterView,
-    /// The time at which the sample was received, by the local clock.
+    /// The local time at which the latest sample was received.
     pub received_at: Millis,
     /// The nodes in natural name order (n2 before n10).
     pub nodes: Vec<Node>,
@@ -113,7 +113,8 @@ pub struct Cluster {
 pub struct Node {
     pub uid: Uid,
     pub view: NodeView,
-    /// The node's request rates and latencies. `None` until two consecutive fresh reports arrive.
+    /// The node's request rates and latencies, or `None` until two consecutive up-to-date
+    /// statistics reports have been received.
     pub load: Option<Load>,
     /// Whether the node's layout differs from that of the connected node.
     pub ring_differs: bool,
@@ -215,7 +216,7 @@ impl Cluster {
         (sum, known.len())
     }
 
-    /// Returns the larger of R and W for the keyspace "default".
+    /// Returns the quorum size of the `default` keyspace, which is the larger of R and W.
     pub fn quorum(&self) -> Option<usize> {
         let keyspace = default_keyspace(&self.view)?.keyspace.as_ref()?;
         Some(keyspace.r.max(keyspace.w) as usize)
@@ -226,8 +227,8 @@ impl Cluster {
         compute_gauges(&self.nodes, &self.view)
     }
 
-    /// Returns the partitions of the keyspace "default" counted by number of live replicas, or
-    /// `None` if there are none yet.
+    /// Returns a histogram of the `default` keyspace's partitions by number of live replicas, or
+    /// `None` if the cluster has no partitions yet.
     pub fn live_replicas(&self) -> Option<LiveReplicas> {
         LiveReplicas::from_view(&self.view)
     }
@@ -300,15 +301,17 @@ impl Node {
         state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
     }
 
-    /// Returns the relative deviation from the node's fair share, where -0.12 means 12% below it.
-    /// Returns `None` if the node has no fair share.
+    /// Returns the relative deviation of the node's share of the data from its fair share. For
+    /// example, -0.12 means 12% below the fair share. Returns `None` if the fair share is zero or
+    /// undefined.
     pub fn deviation(&self) -> Option<f64> {
         let fair = self.view.fair_ratio;
         (fair > 0.0 && fair.is_finite()).then(|| self.view.share_ratio / fair - 1.0)
     }
 
-    /// Returns the sort key for the ring view. Nodes that are not up rank highest, then joining or
-    /// leaving nodes, then nodes by deviation from their fair share.
+    /// Returns the node's sort key for the ring view. Nodes that are not up rank highest, followed
+    /// by joining or leaving nodes. Within each class, a larger deviation from the fair share ranks
+    /// higher.
     pub fn imbalance_rank(&self) -> (u8, Millis) {
         let rank = match self.state() {
             NodeState::Up => u8::from(self.is_joining_or_leaving()),
@@ -333,7 +336,7 @@ impl Node {
         (total > 0).then(|| total.saturating_sub(stats.disk_free_bytes) as f64 / total as f64)
     }
 
-    /// Returns the disk usage in percent, computed as `df` does.
+    /// Returns the disk usage in percent, computed in the same way as by `df`.
     pub fn disk_percent(&self) -> Option<u64> {
         let stats = self.view.stats.as_ref()?;
         proto::disk_used_percent(stats.disk_total_bytes, stats.disk_free_bytes)
@@ -344,20 +347,22 @@ impl Node {
         if fills_up || self.is_disk_full() { Severity::Warn } else { Severity::Ok }
     }
 
-    /// Returns whether the node last reported that its disk is full and it rejects writes.
+    /// Returns whether the node is rejecting writes because its disk is full, according to its last
+    /// report.
     pub fn is_disk_full(&self) -> bool {
         self.view.stats.as_ref().is_some_and(|stats| stats.disk_full)
     }
 }
 
-/// The partitions of the keyspace "default", counted by number of live replicas.
+/// A histogram of the `default` keyspace's partitions by number of live replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveReplicas {
     /// The replication factor.
     pub n: usize,
-    /// The minimum number of live replicas at which no requests fail.
+    /// The minimum number of live replicas that a partition needs to serve both reads and writes.
     pub quorum: usize,
-    /// Number of partitions with 0, 1, ..., `n` live replicas.
+    /// The histogram buckets: `count[i]` is the number of partitions with `i` live replicas, for
+    /// `i` from 0 to `n`.
     pub count: Vec<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Terminal setup and teardown. The terminal is restored however the dashboard exits.
+//! Terminal setup and teardown. The terminal is restored on every exit path, including a panic.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossterm::cursor::{Hide, Show};
@@ -15,13 +15,13 @@ use ratatui_crossterm::CrosstermBackend;
 use std::io::{self, Stdout, Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Enables reporting of mouse buttons, the wheel and drags. Unlike crossterm's mouse capture, it
-/// does not report every pointer movement.
+/// The escape sequence that enables reporting of mouse clicks, scrolling and drags. Unlike
+/// crossterm's mouse capture, it does not enable reporting of every pointer movement.
 const MOUSE_ON: &str = "\x1b[?1002h\x1b[?1006h";
 const MOUSE_OFF: &str = "\x1b[?1006l\x1b[?1002l";
 
-/// Whether kvtop currently controls the terminal. Ensures that the terminal is restored only once,
-/// by either the panic hook or dropping the [`TerminalSession`].
+/// Whether kvtop currently controls the terminal. The panic hook and the [`TerminalSession`]
+/// destructor both check this flag, so the terminal is restored only once.
 static ACTIVE: AtomicBool = AtomicBool::new(false);
 
 /// A guard that keeps the terminal in raw mode and on the alternate screen until it is dropped.
@@ -56,7 +56,7 @@ impl TerminalSession {
         }
     }
 
-    /// Draws a frame as one synchronized update.
+    /// Draws a frame as a single synchronized terminal update.
     pub fn draw<T>(&mut self, paint: impl FnOnce(Rect, &mut Buffer) -> T) -> io::Result<T> {
         queue!(stdout(), BeginSynchronizedUpdate)?;
         let area = screen_area();
@@ -82,14 +82,15 @@ impl TerminalSession {
     }
 }
 
-/// Returns the OSC 52 escape sequence that copies `text` to the clipboard. It also works over
-/// remote connections.
+/// Returns the OSC 52 escape sequence that copies `text` to the clipboard. OSC 52 also works in
+/// remote sessions.
 fn clipboard_sequence(text: &str) -> String {
     format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))
 }
 
-/// Returns the terminal size in columns and rows. If the terminal reports no size, as serial
-/// consoles do, falls back to `COLUMNS` and `LINES` and then to 80x24.
+/// Returns the terminal size in columns and rows. Some terminals, such as serial consoles, report
+/// no size. In that case the `COLUMNS` and `LINES` environment variables are used, or 80x24 if they
+/// are not set.
 pub fn size() -> (u16, u16) {
     let reported = crossterm::terminal::size().unwrap_or((0, 0));
     let variable = |name: &str| std::env::var(name).ok();

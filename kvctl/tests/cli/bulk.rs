@@ -1,4 +1,5 @@
-//! Tests that dumped data loads back completely and without duplicates.
+//! Tests for `dump` and `load`. Loading a dump must restore all of its data without creating
+//! duplicates.
 
 use crate::stub::*;
 use proto::v1::Mode;

@@ -3,7 +3,7 @@
 use crate::stub::*;
 use std::io::Read;
 
-/// Starts a node whose key `k` has these values.
+/// Starts a stub node and stores each of `values` as a sibling under the key `k`.
 fn node_with_siblings(values: &[&str]) -> StubNode {
     let node = StubNode::start(1);
     for value in values {

@@ -1,5 +1,5 @@
-//! Tests for endpoint selection and failover. Bad or unresponsive endpoints must not hide a working
-//! one.
+//! Tests for endpoint selection and failover. A failing or unresponsive endpoint must not prevent
+//! kvctl from using a working one.
 
 use crate::stub::*;
 use proto::v1::ErrorCode;
@@ -39,7 +39,8 @@ fn cached_member_replaces_a_dead_endpoint() {
     assert_eq!(run(&successor.address, &["get", "k"]).stdout, b"v");
 }
 
-/// Returns addresses that fail in different ways, each with its expected error text.
+/// Returns endpoints that each fail in a different way, paired with the error text that kvctl is
+/// expected to print.
 fn bad_endpoints(blank: &StubNode, draining: &StubNode) -> [(String, &'static str); 6] {
     [
         (closed_address().to_owned(), "Connection refused"),

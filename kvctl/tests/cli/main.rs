@@ -1,6 +1,7 @@
-//! Tests `kvctl` as scripts see it: exit codes, stdout and stderr. Commands that need a cluster run
-//! against an in-process stub node that keeps values in memory and distinguishes siblings with a
-//! counter.
+//! Black-box tests of `kvctl`, which check its exit codes, stdout and stderr.
+//!
+//! Commands that need a cluster run against an in-process stub node. The stub keeps values in
+//! memory and uses a counter to distinguish siblings.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test reports its location")]
 
@@ -49,7 +50,7 @@ fn unreachable_cluster_exits_6_quickly_with_a_message() {
     let stderr = text(&output.stderr);
     assert!(stderr.starts_with("error[UNREACHABLE]: no node reachable\n"), "{stderr}");
     assert!(stderr.contains(closed_address()) && stderr.contains("  try "), "{stderr}");
-    assert!(!stderr.contains('\x1b'), "no colour in a pipe");
+    assert!(!stderr.contains('\x1b'), "piped output must not contain color codes");
 }
 
 #[test]

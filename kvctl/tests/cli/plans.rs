@@ -1,5 +1,6 @@
-//! Tests for commands that change the cluster. Nothing changes without confirmation, the applied
-//! plan is the one that was shown, and each way a wait can end has its own exit code.
+//! Tests for the commands that change the cluster. They check that nothing changes without
+//! confirmation, that the plan applied is the plan that was displayed, and that each outcome of
+//! waiting for an operation has its own exit code.
 
 use crate::stub::*;
 use proto::v1::change::Change as Wanted;
@@ -7,7 +8,7 @@ use proto::v1::*;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// Every command that creates a plan.
+/// The arguments of every kvctl command that creates a plan.
 const CHANGES: [&[&str]; 9] = [
     &["nodes", "add", "n2=h:1", "--zone", "b"],
     &["nodes", "remove", "n1"],

@@ -1,5 +1,5 @@
-//! Tests that values round-trip unchanged, that siblings stay distinct, and that no value is
-//! invented.
+//! Tests for reading and writing values. They check that values round-trip unchanged, that siblings
+//! stay distinct, and that a missing value is never treated as an empty one.
 
 use crate::stub::*;
 

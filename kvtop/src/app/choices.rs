@@ -24,8 +24,8 @@ pub enum NextStep {
 }
 
 impl App {
-    /// Returns a title for the selection and the actions available for it. Always uses the live
-    /// cluster state, even while an earlier time is displayed.
+    /// Returns the title and the entries of the admin menu for the current selection. The menu is
+    /// always built from the live cluster state, even while the dashboard displays an earlier time.
     pub(super) fn choices(&self) -> Option<(String, Vec<Choice>)> {
         let cluster = self.live.as_ref()?;
         let selected = cluster.nodes.iter().find(|node| Some(&node.uid) == self.selected.as_ref());
@@ -83,8 +83,8 @@ fn node_choices(node: &Node) -> Vec<Choice> {
     choices
 }
 
-/// Returns the alternative R, W and mode settings that the keyspaces view compares, followed by
-/// deletion of the keyspace.
+/// Builds the admin menu for a keyspace. It has one entry for each alternative quorum setting shown
+/// in the keyspaces view, and a final entry that deletes the keyspace.
 fn keyspace_choices(view: &KeyspaceView) -> Vec<Choice> {
     let settings = view.keyspace.clone().unwrap_or_default();
     let now = QuorumMeaning {

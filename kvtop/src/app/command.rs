@@ -1,4 +1,5 @@
-//! The kvctl command equivalent to the current view, and footer notices.
+//! Builds the kvctl command that is equivalent to the current view, and manages the notices shown
+//! in the footer.
 
 use super::{App, Effect, Screen};
 use crate::state::Millis;
@@ -8,8 +9,8 @@ use proto::shell::quoted;
 const NOTICE_DURATION: Millis = 8_000;
 
 impl App {
-    /// Copies a command to the clipboard. Also displays it, because not every terminal allows
-    /// programs to set the clipboard.
+    /// Copies a command to the clipboard. The command is also shown in the footer, because not
+    /// every terminal allows programs to set the clipboard.
     pub(super) fn copy(&mut self, command: String) -> Effect {
         self.show_notice(format!("copied: {command}"));
         Effect::Copy(command)
@@ -26,7 +27,7 @@ impl App {
         (self.now.saturating_sub(*at) < NOTICE_DURATION).then_some(text)
     }
 
-    /// Returns the kvctl command that prints the information on screen.
+    /// Returns the kvctl command that prints the same information as the current screen.
     pub fn equivalent_command(&self) -> String {
         let node = self.node().map(|node| quoted(&node.view.name));
         let op = self.cluster().and_then(|cluster| cluster.view.ops.first());

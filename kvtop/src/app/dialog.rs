@@ -1,5 +1,5 @@
-//! The admin dialog: choose an action, review its effects, and confirm. No single key press changes
-//! the cluster.
+//! The admin dialog, in which the user chooses an action, reviews its effects and confirms it. A
+//! single key press is never enough to change the cluster.
 
 use super::choices::{Choice, NextStep};
 use super::{App, Effect, Permissions};
@@ -16,7 +16,8 @@ pub struct Dialog {
     pub step: DialogStep,
     /// Scroll offset, in lines.
     pub scroll_offset: usize,
-    /// ID of the latest request. Responses to any other request are outdated.
+    /// ID of the dialog's latest admin request. Responses to earlier requests do not update the
+    /// dialog.
     request_id: u64,
 }
 
@@ -53,12 +54,13 @@ pub struct Confirmation {
     pub action: AdminAction,
     /// The plan computed by the cluster, or `None` if the action needs no plan.
     pub plan: Option<Box<Plan>>,
-    /// Whether the plan was recomputed because the cluster changed after an earlier confirmation.
+    /// Whether the user already confirmed an earlier plan that turned out to be stale, so that this
+    /// plan is its replacement.
     pub replanned: bool,
     /// The text that the user must type to confirm. Empty if no typing is required.
     pub required_text: String,
     pub typed: String,
-    /// Whether Apply has the focus rather than Cancel.
+    /// Whether the Apply button has the focus. If false, the Cancel button has it.
     pub apply_focused: bool,
 }
 
@@ -72,7 +74,8 @@ impl Dialog {
         }
     }
 
-    /// Returns the equivalent kvctl command, once the action is fully specified.
+    /// Returns the kvctl command equivalent to the selected action, or `None` if the action still
+    /// needs user input.
     pub fn command(&self) -> Option<String> {
         match &self.step {
             DialogStep::Choose { choices, row } => match &choices.get(*row)?.next {
@@ -170,8 +173,8 @@ impl App {
         Effect::None
     }
 
-    /// Handles a click on the menu row or button at index `place`. The first click focuses it, and
-    /// a click on the focused item activates it.
+    /// Handles a click on the menu row or button at `index`. A click on an unfocused item focuses
+    /// it, and a click on the focused item activates it.
     pub(super) fn click_in_dialog(&mut self, place: usize) -> Effect {
         let Some(mut dialog) = self.dialog.take() else { return Effect::None };
         let here = match &mut dialog.step {
@@ -232,7 +235,8 @@ impl App {
         effect
     }
 
-    /// Requests a plan, or goes straight to confirmation if the action needs none.
+    /// Advances the dialog after an action has been chosen. Returns a planning request if the
+    /// action needs a plan, and otherwise moves directly to the confirmation step.
     fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<AdminRequest> {
         if let AdminAction::Change(change) = &action {
             let request = AdminRequest::Plan(change.clone());
@@ -243,9 +247,9 @@ impl App {
         None
     }
 
-    /// Builds the confirmation step, with the focus on Cancel. For a protected profile, the user
-    /// must type the profile name. If the plan loses data, the user must type the name of the
-    /// affected node or keyspace.
+    /// Builds the confirmation step, with the focus on the Cancel button. For a protected profile,
+    /// the user must type the profile name. If the plan would cause data loss, the user must type
+    /// the name of the affected node or keyspace.
     fn confirmation_step(
         &self,
         action: AdminAction,
@@ -273,7 +277,7 @@ impl App {
         })
     }
 
-    /// Handles the response to the request with ID `number`.
+    /// Handles the response to the admin request with ID `request_id`.
     pub(super) fn handle_response(&mut self, number: u64, answer: AdminResponse) {
         let waiting = self.dialog.take_if(|dialog| {
             dialog.request_id == number && matches!(dialog.step, DialogStep::Wait { .. })

@@ -30,7 +30,7 @@ impl App {
         self.reset_order();
     }
 
-    /// Cycles to the next sort column, and after the last one to the view's default order.
+    /// Sorts by the next column. After the last column, restores the view's default order.
     pub(super) fn sort_by_next_column(&mut self) {
         let next = match self.sort {
             None => Some(SortColumn::ALL[0]),
@@ -60,8 +60,8 @@ impl App {
         self.update_order();
     }
 
-    /// Sorts and filters the nodes. While a node is selected, rows keep their positions and new
-    /// nodes are appended.
+    /// Sorts and filters the nodes. While a node is selected, existing rows keep their positions
+    /// and new nodes are appended at the end.
     pub(super) fn update_order(&mut self) {
         let Some(cluster) = self.cluster() else { return };
         let known: BTreeSet<&Uid> = cluster.nodes.iter().map(|node| &node.uid).collect();
@@ -90,8 +90,9 @@ impl App {
         }
     }
 
-    /// Returns the nodes sorted by the chosen column. By default, the view determines whether
-    /// unhealthy, lagging or unbalanced nodes come first. Ties are broken by name.
+    /// Returns the nodes sorted by the column that the user chose. If no column is chosen,
+    /// unhealthy, lagging or unbalanced nodes come first, depending on the view. Ties are broken by
+    /// name.
     fn sorted_nodes<'a>(&self, cluster: &'a Cluster) -> Vec<&'a Node> {
         let now = cluster.view.observed_at_ms;
         let order_of = if self.screen == Screen::Node { self.previous_screen } else { self.screen };

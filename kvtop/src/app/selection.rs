@@ -41,7 +41,8 @@ impl App {
         self.select(Some(uid));
     }
 
-    /// Returns the number of scrollable rows in the moves view.
+    /// Returns the number of source and destination node pairs in the running operation. The moves
+    /// view has one row per pair.
     fn transfer_pair_count(&self) -> usize {
         let moves = self.cluster().and_then(|cluster| cluster.operations(self.displayed_time()));
         moves.and_then(|moves| moves.in_progress().next()).map_or(0, |op| op.pairs.len())

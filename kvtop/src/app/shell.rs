@@ -25,7 +25,8 @@ pub struct Shell {
     pub candidates: Vec<String>,
     /// Previously run commands, oldest first.
     history: Vec<String>,
-    /// Index of the recalled history entry. Equal to the history length if none is recalled.
+    /// Index of the history entry shown at the prompt. It equals the length of the history if the
+    /// user has not recalled an entry.
     history_index: usize,
     /// The output pane, if it is open.
     pub output: Option<CommandOutput>,
@@ -46,12 +47,14 @@ pub struct CommandOutput {
     run: u64,
 }
 
-/// The vertical scroll position, anchored to the end of the output that the user last jumped to.
+/// The vertical scroll position of the output pane. It is measured from the top or from the bottom
+/// of the output, depending on which of the two the user last jumped to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScrollPosition {
-    /// The number of lines above the visible area.
+    /// An offset from the top: the number of lines above the visible area.
     Top(usize),
-    /// The number of lines below the visible area. It stays constant as new lines arrive.
+    /// An offset from the bottom: the number of lines below the visible area. The offset stays
+    /// constant as new lines arrive.
     End(usize),
 }
 
@@ -70,7 +73,8 @@ impl ScrollPosition {
         }
     }
 
-    /// Returns the index of the first visible line, given that `room` lines fit on screen.
+    /// Returns the index of the first visible line, for an output of `lines` lines in a pane that
+    /// is `height` lines high.
     pub fn first_visible_line(self, lines: usize, room: usize) -> usize {
         match self {
             Self::Top(above) => above.min(lines.saturating_sub(1)),
@@ -115,7 +119,8 @@ impl App {
         Effect::None
     }
 
-    /// Applies the completion candidates for the last of `words`.
+    /// Completes the last word at the prompt to the longest common prefix of `candidates`. Does
+    /// nothing if the prompt no longer contains `words`.
     pub(super) fn apply_completions(&mut self, words: &[String], candidates: Vec<String>) {
         let shell = &mut self.shell;
         let Some(line) = shell.line.as_mut() else { return };
@@ -236,7 +241,8 @@ impl App {
         }
     }
 
-    /// Returns the addresses that kvctl should try, with nodes that are up first.
+    /// Returns the node addresses to pass to kvctl as endpoints. Nodes that are up are listed
+    /// first.
     pub fn addresses(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
@@ -247,7 +253,8 @@ impl App {
     }
 }
 
-/// Returns the error message for a command that may not be run, or `None` if it is allowed.
+/// Checks whether a kvctl command may be run. Returns the lines of an error message if it is
+/// rejected, or `None` if it is allowed.
 fn rejection_message(rights: &Permissions, words: &[String]) -> Option<Vec<String>> {
     let lines = |lines: [&str; 3]| Some(lines.map(str::to_owned).to_vec());
     match rights {

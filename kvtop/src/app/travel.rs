@@ -3,19 +3,21 @@
 use super::{App, SPANS, Screen};
 use crate::state::{Cluster, Millis, Window};
 
-/// The time that one key press moves backward or forward.
+/// The amount of time by which one key press moves the display backward or forward in history.
 const STEP: Millis = 10_000;
 
-/// A drag over a shorter time range than this counts as a click.
+/// The minimum time range that a mouse drag must cover to zoom the charts. A shorter drag is
+/// treated as a click.
 const RANGE_MIN: Millis = 5_000;
 
 impl App {
-    /// Returns the time span of charts, which covers at least 30 sampling intervals.
+    /// Returns the duration that charts cover. It is always at least 30 sampling intervals.
     pub fn span(&self) -> Millis {
         SPANS[self.span].max(self.interval * 30)
     }
 
-    /// Returns the time window of charts: the zoomed range if set, otherwise the span up to `end`.
+    /// Returns the time window that charts display. This is the zoomed range if there is one, and
+    /// otherwise the selected span, ending at `end`.
     pub fn window(&self, end: Millis) -> Window {
         match self.range {
             Some((from, to)) => Window { end: to, span: to - from },
@@ -28,21 +30,22 @@ impl App {
         self.range
     }
 
-    /// Returns the time range to highlight in charts: the range being dragged over, otherwise the
-    /// displayed time.
+    /// Returns the time range to highlight in charts. This is the range selected by the mouse drag
+    /// in progress, or the time of the displayed sample if there is no drag.
     pub fn highlighted_range(&self, cluster: &Cluster) -> (Millis, Millis) {
         let moment = cluster.received_at;
         self.dragged.map_or((moment, moment), |(a, b)| (a.min(b), a.max(b)))
     }
 
-    /// Leaves the zoomed range if there is one, otherwise cycles to the next chart span.
+    /// Resets the zoom if the charts are zoomed in, and otherwise switches to the next chart span.
     pub(super) fn cycle_span(&mut self) {
         if self.range.take().is_none() {
             self.span = (self.span + 1) % SPANS.len();
         }
     }
 
-    /// Jumps to a clicked time. Except in the log view, the click may also start a range selection.
+    /// Handles a click on a timestamp by showing the cluster as of that time. In every view but the
+    /// log, the click also starts a drag selection.
     pub(super) fn click_time(&mut self, moment: Millis) {
         self.jump_to(moment);
         self.dragged = (self.screen != Screen::Log).then_some((moment, moment));
@@ -55,7 +58,8 @@ impl App {
         }
     }
 
-    /// Ends a drag: zooms the charts to the selected range and shows the cluster as of its end.
+    /// Ends a mouse drag. Zooms the charts to the selected time range and shows the cluster as of
+    /// the end of that range.
     pub(super) fn finish_drag(&mut self) {
         let Some((a, b)) = self.dragged.take().filter(|(a, b)| a.abs_diff(*b) >= RANGE_MIN) else {
             return;
@@ -90,7 +94,7 @@ impl App {
         }
     }
 
-    /// Shows the cluster as of `then`, using the closest retained sample.
+    /// Shows the cluster state as of `timestamp`, using the closest sample in the history.
     pub(super) fn jump_to(&mut self, then: Millis) {
         let Some(live) = &self.live else { return };
         let moment = self.past.sample_time_at(then);

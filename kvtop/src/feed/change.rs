@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// Timeout for admin requests. It is long because planning is slow in large clusters and the nodes
-/// must agree on a change before responding.
+/// Timeout for admin requests. It is generous because planning is slow in large clusters, and
+/// because the nodes must agree on a change before the response is sent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum length in bytes of the operator name that the cluster accepts.
+/// Maximum length of the operator name, in bytes. This matches the limit that the cluster enforces.
 const OPERATOR_BYTES_MAX: usize = 64;
 
 /// Sends an admin request through `client` and returns the outcome. Fails without sending anything
@@ -49,8 +49,8 @@ async fn make_plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status
     call_with_timeout(client, MakePlanRequest { changes }).await
 }
 
-/// Applies a plan. The operation is given a name so that it can be looked up if the response is
-/// lost.
+/// Applies a plan. The operation is given a client-generated name, so that the user can look it up
+/// if the response is lost.
 async fn apply(client: &Client, accepted: Plan) -> AdminResponse {
     let Ok(random) = getrandom::u64() else {
         return AdminResponse::Failed(vec!["failed to generate a random operation name".into()]);
@@ -90,7 +90,7 @@ fn started_message(op: &Op) -> String {
 
 async fn perform_action(client: &Client, action: AdminAction) -> Result<String, Status> {
     match action {
-        AdminAction::Change(_) => Err(Status::internal("this change requires a plan")),
+        AdminAction::Change(_) => Err(Status::internal("internal error: this change must be planned before it is applied")),
         AdminAction::SetServing { node, on } => {
             let request = DrainRequest { node: node.clone(), on: !on };
             let left = call_with_timeout(client, request).await?.requests;
@@ -127,8 +127,8 @@ async fn call_with_timeout<R: Rpc>(client: &Client, request: R) -> Result<R::Rep
     }
 }
 
-/// Converts an error status into a failure response. Uses `state` if the error does not report the
-/// resulting state itself.
+/// Converts a gRPC error status into a failure response. `state` describes the resulting state of
+/// the cluster, and is used only if the error carries no such description.
 fn failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
     let Some(error) = detail(status) else {
         let what = match status.code() {
@@ -149,7 +149,7 @@ fn failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
     AdminResponse::Failed(present.map(|(name, text)| format!("{name}{text}")).collect())
 }
 
-/// Returns `user@host` for the cluster's audit log.
+/// Returns the operator's identity as `user@host`, which the cluster records in its audit log.
 fn operator_name() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());

@@ -1,4 +1,4 @@
-//! Polls the details that the open view needs in addition to cluster samples.
+//! Polls the extra data that the current view needs in addition to the periodic cluster samples.
 
 use super::events::{EventPoller, StartTime};
 use crate::event::{Event, FeedEvent};
@@ -15,11 +15,12 @@ use tokio::time::{sleep, timeout};
 /// Delay between the end of one polling round and the start of the next.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for one request. The connected node queries all peers and may wait for a frozen one.
+/// Timeout for a single request. It allows for the connected node having to query all its peers,
+/// one of which may be unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polls one node until the dashboard stops listening. If a request fails, the previous response
-/// remains until it expires.
+/// Polls the connected node for the requested details until the dashboard closes the channel. If a
+/// request fails, the dashboard keeps showing the previous response until that response expires.
 pub(super) async fn run(
     client: Client,
     mut details: watch::Receiver<DetailQuery>,
@@ -74,7 +75,8 @@ pub(super) async fn run(
     }
 }
 
-/// Fetches the effects of a keyspace's current quorum settings and of the alternatives.
+/// Fetches the availability of a keyspace under its current quorum settings and under each
+/// alternative setting.
 async fn fetch_quorum_options(client: &Client, keyspace: &str) -> Option<QuorumOptions> {
     let keyspace = keyspace.to_owned();
     let request = GetSafetyRequest { keyspace: keyspace.clone(), ..Default::default() };

@@ -7,14 +7,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Code;
 
-/// Timeout for one request. The connected node queries all peers and may wait for a frozen one.
+/// Timeout for a single request. It allows for the connected node having to query all its peers,
+/// one of which may be unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum expected clock skew. Requests overlap by this much so that events from a node with a
-/// slow clock are not missed.
+/// Maximum expected clock skew between nodes. The time ranges of successive requests overlap by
+/// this amount, so that events from a node with a slow clock are not missed.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
-/// The start time of the first request, in Unix milliseconds.
+/// The timestamp from which the first request fetches events, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StartTime(pub(super) u64);
 
@@ -22,11 +23,12 @@ pub(super) struct StartTime(pub(super) u64);
 #[derive(Debug)]
 pub(super) struct EventPoller {
     first: u64,
-    /// For each node, the newest event time in the cluster when that node last responded. The
-    /// node's older events have already been fetched.
+    /// A high-water mark for each node: all of the node's events before this timestamp have been
+    /// fetched. It is the timestamp of the newest event in the cluster as of the node's last
+    /// response.
     fetched_until: BTreeMap<String, u64>,
     latest: u64,
-    /// Whether the connected node runs a kvd version without the events RPC.
+    /// Whether the connected node runs a kvd version that does not support the events RPC.
     is_unsupported: bool,
 }
 

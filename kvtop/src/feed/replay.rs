@@ -11,7 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
-/// Maps wall-clock time to recording time, which runs `speed` times as fast.
+/// A playback clock that maps wall-clock time to timestamps in the recording. It advances at
+/// `speed` times real time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayClock {
     started_at: Instant,

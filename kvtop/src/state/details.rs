@@ -1,5 +1,5 @@
-//! Details that are fetched only while a view needs them, such as partitions, anti-entropy status,
-//! the layout and operations.
+//! Data that is not part of the periodic cluster samples and is fetched only while a view needs it,
+//! such as partition status, anti-entropy status, the layout and operations.
 
 use super::{Cluster, Lag, Millis, Operations, QuorumOptions, Ring};
 use proto::v1::{NodeSafety, PairView, PartitionView, PartitionsReply, RepairReply, SafetyReply};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// Responses older than this are considered stale and are not shown.
 const AGE_MAX: Millis = 10_000;
 
-/// The details that a view needs in addition to cluster samples.
+/// The set of extra data to poll for a view, in addition to the periodic cluster samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DetailQuery {
     pub partitions: bool,
@@ -28,7 +28,7 @@ impl DetailQuery {
     }
 }
 
-/// The latest detail responses and the times at which they were received.
+/// The latest response to each detail query, with the time at which it was received.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Details {
     /// The partitions, with the worst replica lag of each.
@@ -55,18 +55,19 @@ impl Cluster {
         self.details.repair = Some((reply, now));
     }
 
-    /// Stores which nodes are safe to stop.
+    /// Stores the report of which nodes can be stopped safely.
     pub fn set_safety(&mut self, reply: SafetyReply, now: Millis) {
         let nodes = reply.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
         self.details.safety = Some((nodes, now));
     }
 
-    /// Returns the effect on requests of stopping a node, unless the data is missing or stale.
+    /// Returns the impact that stopping the named node would have on availability, or `None` if the
+    /// data is missing or stale.
     pub fn safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
         if_fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
-    /// Returns whether fresh safe-to-stop data is available.
+    /// Returns whether an up-to-date report of which nodes can be stopped safely is available.
     pub fn has_safety(&self, now: Millis) -> bool {
         if_fresh(self.details.safety.as_ref(), now).is_some()
     }
@@ -76,7 +77,8 @@ impl Cluster {
         if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
     }
 
-    /// Returns the worst lag of each partition in ring order, unless the data is missing or stale.
+    /// Returns the worst replica lag of each partition, in ring order, or `None` if the data is
+    /// missing or stale.
     pub fn partition_lags(&self, now: Millis) -> Option<&[Lag]> {
         if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
     }
@@ -97,8 +99,9 @@ pub fn worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<(Lag,
     lags.max_by_key(|(lag, _)| lag.rank(now))
 }
 
-/// Returns a histogram of the partitions on `node`, indexed by the number of live replicas on other
-/// nodes. Its length is the replication factor.
+/// Counts the partitions that `node` replicates, grouped by how many live replicas they have on
+/// other nodes. Element `i` of the result is the number of partitions with `i` other live replicas.
+/// The length of the result equals the replication factor.
 pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     let mut count = vec![0; (reply.n as usize).clamp(1, 255)];
     for partition in &reply.partitions {
@@ -113,8 +116,8 @@ pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<
     count
 }
 
-/// Returns the partitions that would have fewer than `quorum` live replicas without `node`, in ring
-/// order.
+/// Returns the partitions that would have fewer than `quorum` live replicas if `node` stopped, in
+/// ring order.
 pub fn partitions_below_quorum_without(
     reply: &PartitionsReply,
     node: &str,
@@ -131,14 +134,16 @@ pub fn partitions_below_quorum_without(
 /// A summary of the anti-entropy rounds of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairSummary {
-    /// The distinct node pairs that are currently running a round.
+    /// The node pairs that are currently running an anti-entropy round. Each pair is listed once.
     pub running: Vec<(String, String)>,
-    /// Number of keys repaired in the last round of each pair. `repaired` counts all rounds.
+    /// Number of keys repaired in the most recent round, summed over all node pairs. The `repaired`
+    /// field is the total for all rounds.
     pub repaired_last: u64,
     pub repaired: u64,
-    /// Number of completed rounds.
+    /// Number of completed anti-entropy rounds, summed over all node pairs.
     pub completed: u64,
-    /// The first unreachable node or failed pair, and its error.
+    /// The first failure in the reply, as the name of the unreachable node or failed node pair and
+    /// the error message.
     pub failed: Option<(String, String)>,
 }
 
@@ -174,7 +179,7 @@ impl RepairSummary {
     }
 }
 
-/// The worst lag of each partition, in ring order.
+/// Computes the worst replica lag of each partition, in ring order.
 pub fn worst_lags(reply: &PartitionsReply, now: Millis) -> Vec<Lag> {
     let lag = |partition| worst_replica_lag(partition, now).map_or(Lag::Unknown, |(lag, _)| lag);
     reply.partitions.iter().map(lag).collect()

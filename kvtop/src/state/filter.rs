@@ -3,7 +3,8 @@
 /// Maximum length of a filter expression. Longer input is truncated.
 const FILTER_CHARS_MAX: usize = 60;
 
-/// Suffixes of values other than durations, and their factors: percentages, counts and bytes.
+/// The unit suffixes for percentages, counts and byte sizes, each with its multiplier. Durations
+/// are parsed separately.
 const UNITS: [(&str, f64); 8] = [
     ("%", 1.0),
     ("k", 1e3),
@@ -15,7 +16,8 @@ const UNITS: [(&str, f64); 8] = [
     ("", 1.0),
 ];
 
-/// A conjunction of terms. An empty filter matches everything.
+/// A parsed filter expression. An item matches if it satisfies every term, so an empty filter
+/// matches everything.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Filter {
     text: String,
@@ -49,8 +51,9 @@ impl Filter {
         self.terms.is_empty()
     }
 
-    /// Returns whether an item matches. `text` is its searchable text, such as `node:n7 zone:a`,
-    /// and `number` looks up its numeric fields by name. Unknown values match neither `>` nor `<`.
+    /// Returns whether an item matches the filter. `text` is the item's searchable text, such as
+    /// `node:n7 zone:a`, and `number` looks up a numeric field by name. A comparison with `>` or
+    /// `<` is false if the field's value is unknown.
     pub fn matches(&self, text: &str, number: impl Fn(&str) -> Option<f64>) -> bool {
         let text = text.to_lowercase();
         self.terms.iter().all(|term| match term {

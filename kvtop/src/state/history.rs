@@ -39,8 +39,8 @@ impl Point {
         Self { from, to, rates: None, gets: none(), puts: none(), gauges }
     }
 
-    /// Adds a node's load. Its latencies are added only if `is_new_report` is true, because
-    /// otherwise the previous point has already counted them.
+    /// Adds a node's load to this point. The latency histograms are added only if `is_new_report`
+    /// is true, because a repeated report has already been counted in the previous point.
     pub(super) fn add(&mut self, load: &Load, is_new_report: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
         if is_new_report {
@@ -86,7 +86,8 @@ impl MeasuredInterval for Point {
     }
 }
 
-/// Points in chronological order. Times not covered by a point have no data.
+/// The cluster-wide metric history, as a chronological sequence of points. A period that no point
+/// covers is a gap with no data.
 #[derive(Clone, Debug)]
 pub struct History(Timeline<Point>);
 
@@ -101,17 +102,18 @@ impl History {
         self.0.push(point);
     }
 
-    /// Returns the number of points that have rates.
+    /// Returns the number of points that contain request rates.
     pub fn points_with_rates(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
     }
 
-    /// Returns the mean rate in each slice, or `None` for slices without data.
+    /// Returns the mean of the selected request rate in each time slice, or `None` for a slice
+    /// without data.
     pub fn rates(&self, slices: Slices, select: fn(&Rates) -> f64) -> Vec<Option<f64>> {
         slices.edges().map(|(from, to)| self.mean(from, to, select)).collect()
     }
 
-    /// Returns the maximum of a gauge in each slice.
+    /// Returns the maximum of the selected gauge in each time slice.
     pub fn gauges(&self, slices: Slices, select: fn(&Gauges) -> Option<f64>) -> Vec<Option<f64>> {
         let worst = |(from, to)| {
             self.0.overlapping(from, to).filter_map(|point| select(&point.gauges)).reduce(f64::max)
@@ -119,7 +121,8 @@ impl History {
         slices.edges().map(worst).collect()
     }
 
-    /// Returns one series for each quantile in `q`, with the latency of each slice in microseconds.
+    /// Returns one latency series for each quantile in `q`. Each series has one value per time
+    /// slice, in microseconds.
     pub fn latencies<const N: usize>(
         &self,
         slices: Slices,
@@ -132,7 +135,8 @@ impl History {
         q.map(one)
     }
 
-    /// Returns the latency histogram of each slice.
+    /// Returns the latency histogram of each time slice, for puts if `puts` is true and for gets
+    /// otherwise.
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
         let of: fn(&Point) -> &LatencyHistogram =
             if puts { |point| &point.puts } else { |point| &point.gets };

@@ -6,7 +6,8 @@ use std::collections::VecDeque;
 /// The warning and critical thresholds for replica lag.
 pub const LAG_THRESHOLDS: (Millis, Millis) = (10_000, 60_000);
 
-/// A node gets a warning if it has not been verified in sync with some peer for this long.
+/// The time since a node was last verified in sync with a peer, after which the node is shown with
+/// a warning.
 pub const CHECKED_WARN_AGE: Millis = 20 * 60_000;
 
 /// The time span of the lag history.
@@ -18,12 +19,13 @@ const STEP: Millis = 10_000;
 /// Maximum number of steps in the history. The oldest step is dropped first.
 const STEPS_MAX: usize = (LAG_SPAN / STEP) as usize + 1;
 
-/// The window over which the drain rate is computed. It is short so that a change of direction
-/// shows quickly. At least two samples are used, even if they are further apart.
+/// The window over which the backlog drain rate is computed. The window is short so that the rate
+/// reacts quickly when the backlog starts to grow or shrink. The last two samples are used even if
+/// they are further apart than this.
 const DRAIN_SPAN: Millis = 4_000;
 
-/// Minimum window for a drain rate. Nodes report only once per second, so a shorter window is
-/// unreliable.
+/// The minimum time span needed to compute a drain rate. Nodes report only once per second, so a
+/// shorter span would give an unreliable rate.
 const DRAIN_SPAN_MIN: Millis = 2_000;
 
 /// Samples older than this are not used for the drain rate.
@@ -32,16 +34,16 @@ const DRAIN_GAP_MAX: Millis = 180_000;
 /// Maximum number of samples kept for the drain rate. The oldest sample is dropped first.
 const SAMPLES_MAX: usize = 64;
 
-/// The writes that a node is known to be missing.
+/// A node's replica lag, measured by the oldest write that the node is known to be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
     /// The lag is unknown, because a node that may hold hints did not respond or ran out of hint
     /// storage.
     Unknown,
-    /// No writes are missing, and all nodes responded.
+    /// The node is not missing any writes, and every node that could hold hints for it responded.
     InSync,
-    /// Writes are missing since `at_ms` on the connected node's clock. If `more` is set, older
-    /// writes may be missing too.
+    /// The oldest known missing write was made at `at_ms`, on the connected node's clock. If `more`
+    /// is true, the information is incomplete and older writes may be missing too.
     Since { at_ms: Millis, more: bool },
 }
 
@@ -65,8 +67,8 @@ impl Lag {
         }
     }
 
-    /// Returns the age of the oldest missing write at `now` on the connected node's clock. Returns
-    /// 0 if nothing is missing, and `None` if the lag is unknown.
+    /// Returns the age of the oldest missing write, where `now` is the time on the connected node's
+    /// clock. Returns 0 if no writes are missing, and `None` if the lag is unknown.
     pub fn age(self, now: Millis) -> Option<Millis> {
         match self {
             Self::Unknown => None,
@@ -84,8 +86,8 @@ impl Lag {
         }
     }
 
-    /// Returns a sort key by severity. Known lag ranks highest, ordered by age, followed by unknown
-    /// lag and then no lag.
+    /// Returns a key for sorting by severity. A known lag ranks highest, and longer lags rank above
+    /// shorter ones. An unknown lag ranks next, and being in sync ranks lowest.
     pub fn rank(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
@@ -98,10 +100,11 @@ impl Lag {
 /// The lag history of one node.
 #[derive(Clone, Debug, Default)]
 pub struct LagHistory {
-    /// The start time and worst lag of each step. The lag is `None` if it was unknown.
+    /// One entry per [`STEP`] interval, holding the interval's start time and worst lag. The lag is
+    /// `None` if it was unknown.
     steps: VecDeque<(Millis, Option<Millis>)>,
-    /// The time and number of missing keys of each sample. Cleared when the set of responding nodes
-    /// changes.
+    /// Recent samples for the drain rate, each a timestamp and a count of missing keys. The samples
+    /// are discarded when the set of responding nodes changes.
     samples: VecDeque<(Millis, u64)>,
     unresponsive: Vec<String>,
 }
@@ -137,8 +140,8 @@ impl LagHistory {
         }
     }
 
-    /// Returns the change in missing keys per second, which is negative while the node catches up.
-    /// Returns `None` if there are too few samples.
+    /// Returns the rate of change of the number of missing keys, per second. The rate is negative
+    /// while the node is catching up. Returns `None` if the samples cover too short a time.
     pub fn drain_rate(&self) -> Option<f64> {
         let ((from, before), (to, after)) = (self.samples.front()?, self.samples.back()?);
         let passed = to.saturating_sub(*from);
@@ -146,8 +149,8 @@ impl LagHistory {
             .then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
     }
 
-    /// Returns the worst lag in each of `columns` equal slices of the [`LAG_SPAN`] ending at `end`,
-    /// oldest first. Slices without data are `None`.
+    /// Divides the [`LAG_SPAN`] that ends at `end` into `columns` equal time slices and returns the
+    /// worst lag in each, oldest first. The value is `None` for a slice without data.
     pub fn slices(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
         let edge = |column: usize| {
             let back = LAG_SPAN * (columns - column) as u64 / columns.max(1) as u64;
@@ -168,13 +171,13 @@ impl Node {
         Lag::from_proto(self.view.lag.as_ref())
     }
 
-    /// Returns the time at which the node was last verified in sync with its least recently checked
-    /// peer, if known.
+    /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
+    /// Each peer has its own verification time, and this is the oldest of them.
     pub fn checked_at(&self) -> Option<Millis> {
         self.view.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }
 
-    /// Returns the severity of the time since the node was last verified in sync.
+    /// Returns a severity based on how long ago the node was last verified in sync.
     pub fn checked_severity(&self, now: Millis) -> Severity {
         match self.checked_at().map(|at| now.saturating_sub(at)) {
             None => Severity::Unknown,

@@ -6,8 +6,8 @@ use proto::natural;
 use proto::v1::{ClusterView, Event, EventsReply};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Maximum number of entries, equal to the number that a node retains. The oldest entry is dropped
-/// first.
+/// Maximum number of log entries, which equals the number of events that a node retains. At the
+/// limit, the oldest entry is dropped.
 const ENTRIES_MAX: usize = 1024;
 
 /// Identical events from different nodes within this window are merged. The window also allows for
@@ -21,7 +21,8 @@ pub struct LogEntry {
     pub at_ms: Millis,
     pub severity: Severity,
     pub text: String,
-    /// The names of the nodes that reported the event. Empty for events from kvtop itself.
+    /// The names of the nodes that reported the event. The list is empty for events that kvtop
+    /// itself generated.
     pub seen_by: Vec<String>,
 }
 
@@ -38,17 +39,17 @@ impl LogEntry {
     }
 }
 
-/// Events in chronological order.
+/// The cluster's event log, in chronological order.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     entries: VecDeque<LogEntry>,
-    /// The time and sequence number of each node's last event. The time is needed because sequence
-    /// numbers restart at 1 when a node restarts.
+    /// The timestamp and sequence number of the last event from each node. The sequence number
+    /// alone is not enough, because it resets to 1 when the node restarts.
     last: BTreeMap<String, (Millis, u64)>,
     coverage: Option<LogCoverage>,
 }
 
-/// The nodes that did and did not respond to the last request for all events.
+/// A record of which nodes responded to the last cluster-wide request for log events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogCoverage {
     /// Number of nodes that responded. Zero if the connected node cannot query its peers.
@@ -58,7 +59,8 @@ pub struct LogCoverage {
 }
 
 impl Log {
-    /// Adds the events in a sample. `before` is the connected node of the previous sample.
+    /// Adds the log events contained in a cluster sample. `previous_node` is the name of the node
+    /// that sent the previous sample.
     pub(super) fn add_sample(&mut self, view: &ClusterView, before: &str) {
         self.add_node_events(&view.viewpoint, &view.events);
         if !before.is_empty() && before != view.viewpoint {
@@ -86,8 +88,8 @@ impl Log {
         self.coverage = Some(coverage);
     }
 
-    /// Returns which nodes responded to the last request for all events, or `None` if there has
-    /// been no such request.
+    /// Returns which nodes responded to the last cluster-wide request for log events, or `None` if
+    /// no such request has been made.
     pub fn coverage(&self) -> Option<&LogCoverage> {
         self.coverage.as_ref()
     }
@@ -97,7 +99,7 @@ impl Log {
         self.entries.iter().rev()
     }
 
-    /// Returns a copy of the log with only the events up to `then`.
+    /// Returns a copy of the log that contains only the events at or before `cutoff`.
     pub(super) fn until(&self, then: Millis) -> Self {
         let entries = self.entries.iter().filter(|entry| entry.at_ms <= then).cloned().collect();
         Self { entries, last: self.last.clone(), coverage: self.coverage.clone() }
@@ -119,8 +121,8 @@ impl Log {
         }
     }
 
-    /// Inserts an entry in chronological order, or merges it with the same event reported by other
-    /// nodes at about the same time.
+    /// Inserts an entry in chronological order. If other nodes reported the same event within
+    /// [`MERGE_WINDOW`], the entry is merged into the existing one instead.
     fn add(&mut self, new: LogEntry) {
         let place = self.entries.partition_point(|entry| entry.at_ms <= new.at_ms);
         let near = |entry: &LogEntry| entry.at_ms.abs_diff(new.at_ms) <= MERGE_WINDOW;

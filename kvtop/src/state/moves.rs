@@ -5,14 +5,14 @@ use proto::op::is_over;
 use proto::v1::{MoveNode, MovePair, Op, OpsReply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The window over which a transfer rate is computed. At least two responses are used, even if they
-/// are further apart.
+/// The window over which a transfer rate is computed. The last two responses are used even if they
+/// are further apart than this.
 const RATE_SPAN: Millis = 10_000;
 
 /// Maximum number of node pairs whose transfer rate is tracked.
 const PAIRS_MAX: usize = 4_096;
 
-/// Shares that differ by less than this are considered equal, to allow for rounding errors.
+/// The tolerance for comparing two nodes' shares of the data, which allows for rounding errors.
 const SHARE_EPSILON: f64 = 1e-6;
 
 /// The latest list of operations, with transfer rates derived from earlier responses.
@@ -24,11 +24,11 @@ pub struct Operations {
     progress: BTreeMap<(String, String), ProgressSamples>,
 }
 
-/// Samples of the bytes transferred so far, each with its time.
+/// Timestamped samples of the cumulative number of bytes transferred.
 type ProgressSamples = VecDeque<(Millis, u64)>;
 
 impl Operations {
-    /// Updates the state with the next response.
+    /// Updates the operations and their transfer progress from a new response.
     pub(super) fn update(&mut self, reply: OpsReply) {
         self.reply = reply;
         let newest = self.in_progress().next().cloned().unwrap_or_default();
@@ -56,8 +56,8 @@ impl Operations {
         ended
     }
 
-    /// Returns a pair's transfer rate in bytes per second, if known. Prefers the reported rate, and
-    /// otherwise derives it from earlier responses.
+    /// Returns the transfer rate between a pair of nodes in bytes per second, if known. If the
+    /// server did not report a rate, the rate is derived from the progress in earlier responses.
     pub fn rate(&self, pair: &MovePair) -> Option<f64> {
         if pair.bytes_per_second > 0 {
             return Some(pair.bytes_per_second as f64);
@@ -92,8 +92,8 @@ pub fn is_moving(node: &MoveNode) -> bool {
     node.waiting > 0 || (node.share_now - node.share_after).abs() > SHARE_EPSILON
 }
 
-/// Returns whether the operation changes the node's share or the node still has replicas to
-/// receive.
+/// Returns whether an operation affects the node, either because it changes the node's share of the
+/// data or because the node still has replicas to receive.
 pub fn is_changing(node: &MoveNode) -> bool {
     node.waiting > 0 || (node.share_before - node.share_after).abs() > SHARE_EPSILON
 }
@@ -111,13 +111,14 @@ impl Cluster {
         super::details::if_fresh(self.details.moves.as_ref(), now)
     }
 
-    /// Returns a node's share before, during and after the newest running operation.
+    /// Returns a node's share of the data before, during and after the most recently started
+    /// operation that is still running.
     pub fn share_change(&self, name: &str, now: Millis) -> Option<&MoveNode> {
         self.operations(now)?.nodes.get(name)
     }
 
-    /// Returns the nodes that are no longer members but are still handing off data in the newest
-    /// running operation.
+    /// Returns the former members that are still handing off data as part of the most recently
+    /// started operation.
     pub fn departing_nodes(&self, now: Millis) -> Vec<&MoveNode> {
         let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.view.name.as_str()).collect();
         let named = self.operations(now).into_iter().flat_map(|moves| moves.nodes.values());

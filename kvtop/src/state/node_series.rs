@@ -1,4 +1,5 @@
-//! The last 30 minutes of one node's metrics, compact enough to keep for 1,000 nodes.
+//! Time series of one node's metrics for the last 30 minutes. The representation is compact enough
+//! to be kept for each of 1,000 nodes.
 
 use super::timeline::{MeasuredInterval, Timeline};
 use super::{Load, Millis, Node, Slices};
@@ -26,7 +27,8 @@ const METRIC_COUNT: usize = 8;
 #[derive(Clone, Debug)]
 pub struct NodeSeries(Timeline<MetricSums>);
 
-/// The sum of each metric over `samples` consecutive samples. Unknown values are NaN.
+/// The sum of each metric over `samples` consecutive samples. A sum is NaN if the metric was
+/// unknown.
 #[derive(Clone, Debug)]
 struct MetricSums {
     from: Millis,
@@ -60,8 +62,8 @@ impl Default for NodeSeries {
 }
 
 impl NodeSeries {
-    /// Records the node's metrics for the interval between two samples. `then` is the sample time
-    /// on the connected node's clock.
+    /// Records the node's metrics for the interval between two samples. `observed_at` is the sample
+    /// time on the connected node's clock.
     pub(super) fn record(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
         let stats = node.view.stats.as_ref();
@@ -82,7 +84,7 @@ impl NodeSeries {
         self.0.push(MetricSums { from, to, samples: 1.0, sums });
     }
 
-    /// Returns the mean of a metric in each slice, or `None` for slices without data.
+    /// Returns the mean of a metric in each time slice, or `None` for a slice without data.
     pub fn slices(&self, slices: Slices, metric: NodeMetric) -> Vec<Option<f64>> {
         let mean = |(from, to)| {
             let means =

@@ -5,11 +5,11 @@ use proto::histogram::{BUCKETS, dense, quantile};
 use proto::v1::{Histogram, NodeStats};
 use std::ops::{Add, Mul};
 
-/// Reports closer together than this are not compared, because the difference would be mostly
-/// noise.
+/// The minimum interval between two reports from which a rate is computed. Over a shorter interval,
+/// the counter difference would be mostly noise.
 const REPORT_GAP_MIN: Millis = 200;
 
-/// Requests per second.
+/// Request and event rates, per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates {
     pub gets: f64,
@@ -94,8 +94,9 @@ impl CounterTracker {
         Self { base: stats.clone(), base_at: at, load: None }
     }
 
-    /// Processes a report made at `at` and returns whether it updated the load. After a restart or
-    /// a gap longer than `gap_max`, the report only becomes the new baseline.
+    /// Processes a statistics report taken at time `at`, and returns whether the load was
+    /// recomputed. If the node has restarted or more than `gap_max` has elapsed since the previous
+    /// report, the report only serves as the new baseline.
     pub(super) fn update(&mut self, stats: &NodeStats, at: Millis, gap_max: Millis) -> bool {
         let passed = at.saturating_sub(self.base_at);
         if has_restarted(&self.base, stats) || passed > gap_max {

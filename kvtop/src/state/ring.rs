@@ -6,7 +6,8 @@ use proto::v1::LayoutView;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// Upper bound on the partition bits. A layout that exceeds it is considered corrupt.
+/// Upper bound on the base-2 logarithm of the partition count. A layout that exceeds it is
+/// considered corrupt.
 const BITS_MAX: u32 = 24;
 
 /// A cluster member, which the partition table refers to by slot number.
@@ -81,15 +82,16 @@ impl Ring {
         self.members.iter().position(|member| member.uid == uid)
     }
 
-    /// Returns the zero-based position of the member in `slot` in each partition's preference list,
-    /// or `None` for partitions that it does not replicate.
+    /// Returns, for each partition, the zero-based position of the member `slot` in the preference
+    /// list. The entry is `None` if the member does not replicate that partition.
     pub fn replica_positions(&self, slot: usize) -> Vec<Option<usize>> {
         let rows = self.slots.chunks(self.n);
         rows.map(|row| row.iter().position(|holder| *holder == slot)).collect()
     }
 
-    /// Returns the other members that share partitions with the member in `slot`, each with the
-    /// number of shared partitions, in descending order.
+    /// Returns the name of every other member that shares partitions with the member `slot`,
+    /// together with the number of shared partitions. The list is sorted by that number, highest
+    /// first.
     pub fn shared_with(&self, slot: usize) -> Vec<(&str, usize)> {
         let mut count = vec![0; self.members.len()];
         for row in self.slots.chunks(self.n).filter(|row| row.contains(&slot)) {
@@ -125,7 +127,7 @@ impl Ring {
 }
 
 impl Cluster {
-    /// Stores the layout. An invalid layout is ignored, so the layout is requested again.
+    /// Stores the layout. An invalid layout is ignored, which causes it to be requested again.
     pub fn set_layout(&mut self, view: &LayoutView) {
         self.details.ring = Ring::from_layout(view).or(self.details.ring.take());
     }
@@ -135,7 +137,8 @@ impl Cluster {
         self.details.ring.as_ref()
     }
 
-    /// Returns whether the stored layout differs from the one named in the latest sample.
+    /// Returns whether the stored layout's ID differs from the layout ID in the latest cluster
+    /// sample.
     pub fn is_ring_outdated(&self) -> bool {
         let id = self.view.layout.as_ref().map(|layout| &layout.id[..]);
         self.ring().map(|ring| &ring.id[..]) != id

@@ -6,20 +6,21 @@ use proto::v1::{ClusterView, NodeView};
 use std::collections::VecDeque;
 use std::mem::take;
 
-/// How long every sample is kept. Older samples are thinned to one per ten seconds.
+/// How long samples are kept at full resolution. Older samples are downsampled to one per ten
+/// seconds.
 const FINE_SPAN: Millis = 5 * 60_000;
 const STEP: Millis = 10_000;
 
-/// Maximum total size of the samples. The oldest sample is dropped first, so a cluster of 1,000
-/// nodes has a shorter history.
+/// Maximum total size of the stored samples, in bytes. At the limit the oldest sample is dropped,
+/// so the history of a 1,000-node cluster covers less time.
 const BYTES_MAX: usize = 32 << 20;
 
-/// In clusters with more nodes than this, per-peer liveness states are not kept, because they make
-/// up almost all of a sample.
+/// The largest cluster size, in nodes, for which per-peer liveness states are stored. In larger
+/// clusters they would account for almost the entire size of a sample.
 const LIVENESS_NODES_MAX: usize = 100;
 
-/// Samples in chronological order. They are stored in protobuf encoding, which takes about 10% of
-/// their decoded size.
+/// The history of cluster samples, in chronological order. Samples are stored protobuf-encoded,
+/// which takes about 10% of the memory of the decoded form.
 #[derive(Clone, Debug, Default)]
 pub struct SampleHistory {
     samples: VecDeque<Sample>,
@@ -48,7 +49,8 @@ impl SampleHistory {
         }
     }
 
-    /// Drops the sample that just left the full-resolution window if its step already has one.
+    /// Drops the sample that has just aged out of the full-resolution window, if an earlier sample
+    /// exists in the same ten-second interval.
     fn downsample(&mut self, now: Millis) {
         let fine = self.samples.partition_point(|sample| sample.at + FINE_SPAN < now);
         if let [Some(before), Some(old)] = [2, 1].map(|back| fine.checked_sub(back))
@@ -62,15 +64,15 @@ impl SampleHistory {
         self.bytes -= self.samples.remove(index).map_or(0, |sample| sample.view.len());
     }
 
-    /// Returns the time of the last sample at or before `then`, or of the first sample if there is
-    /// none.
+    /// Returns the time of the last sample taken at or before `then`. If every sample is newer,
+    /// returns the time of the oldest one.
     pub fn sample_time_at(&self, then: Millis) -> Option<Millis> {
         let index = self.samples.partition_point(|sample| sample.at <= then);
         self.samples.get(index.saturating_sub(1)).map(|sample| sample.at)
     }
 
-    /// Reconstructs the cluster state at `moment`. Histories, the log and the layout are copied
-    /// from the current state `now`.
+    /// Reconstructs the cluster state as of `moment`. The metric histories, the log and the layout
+    /// are not stored in samples, so they are copied from the current state, `now`.
     pub fn cluster_at(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
         let index = self.samples.partition_point(|sample| sample.at < moment);
         let view = |index: usize| {
@@ -92,8 +94,8 @@ impl SampleHistory {
     }
 }
 
-/// Encodes a sample. In large clusters, the liveness states are removed for encoding and then
-/// restored in `view`.
+/// Encodes a sample as protobuf. For a large cluster, the per-peer liveness states are left out of
+/// the encoding. They are removed from `view` temporarily and restored before returning.
 fn encode_sample(view: &mut ClusterView) -> Vec<u8> {
     if view.nodes.len() <= LIVENESS_NODES_MAX {
         return view.encode_to_vec();
@@ -114,7 +116,8 @@ fn encode_sample(view: &mut ClusterView) -> Vec<u8> {
 }
 
 impl Cluster {
-    /// Copies the data that individual samples do not contain from the current state.
+    /// Copies the metric histories, the log and the layout from the current state `now`, because
+    /// individual samples do not contain them.
     fn copy_history_from(&mut self, now: &Self) {
         self.history.clone_from(&now.history);
         self.lags.clone_from(&now.lags);

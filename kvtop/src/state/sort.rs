@@ -66,8 +66,8 @@ impl SortColumn {
         Self::ALL.into_iter().find(|sort| sort.header() == header.trim())
     }
 
-    /// Compares two nodes by this column. Text sorts ascending, numbers sort descending, and
-    /// unknown numbers come last.
+    /// Compares two nodes by this column. Text is sorted in ascending order and numbers in
+    /// descending order, with unknown numbers last.
     pub fn compare(self, a: &Node, b: &Node, now: Millis) -> Ordering {
         match self {
             Self::Name => Ordering::Equal, // The caller breaks ties by name.
@@ -124,8 +124,8 @@ impl Node {
         format!("node:{name} zone:{zone} state:{state}{membership} addr:{address} kvd:{version}")
     }
 
-    /// Returns a numeric field for filter comparisons. Durations are in seconds and ratios are in
-    /// percent.
+    /// Returns the value of the named numeric field, for use in filter comparisons. Durations are
+    /// in seconds and ratios are in percent.
     pub fn numeric_field(&self, name: &str, now: Millis) -> Option<f64> {
         match name {
             "lag" => self.lag().age(now).map(|age| age as f64 / 1000.0),

@@ -9,8 +9,8 @@ pub const HISTORY_SPAN: Millis = 30 * 60_000;
 /// The resolution of downsampled data.
 const STEP: Millis = 10_000;
 
-/// Maximum number of intervals at each resolution. The limit is needed because samples can arrive
-/// four times per second. The oldest interval is evicted first.
+/// Maximum number of intervals kept at each resolution. It bounds memory use when samples arrive as
+/// often as four times per second. The oldest interval is evicted first.
 pub(super) const INTERVALS_MAX: usize = 1_300;
 
 /// A measurement that covers a time interval.
@@ -21,7 +21,8 @@ pub(super) trait MeasuredInterval {
     fn merge(&mut self, next: &Self);
 }
 
-/// Intervals in chronological order. Times not covered by an interval have no data.
+/// A chronological sequence of measured intervals. A period that no interval covers is a gap with
+/// no data.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline<S> {
     fine_span: Millis,
@@ -30,7 +31,7 @@ pub(super) struct Timeline<S> {
 }
 
 impl<S: MeasuredInterval> Timeline<S> {
-    /// Creates a timeline that keeps samples at full resolution for `fine_span`.
+    /// Creates a timeline that keeps samples at full resolution for the duration `fine_span`.
     pub(super) fn new(fine_span: Millis) -> Self {
         Self { fine_span, coarse: VecDeque::new(), fine: VecDeque::new() }
     }
@@ -84,7 +85,7 @@ pub struct Slices {
 }
 
 impl Slices {
-    /// Returns the start and end of each slice, oldest first.
+    /// Returns the start and end time of each slice, oldest first.
     pub(super) fn edges(self) -> impl Iterator<Item = (Millis, Millis)> {
         let edge = move |column: usize| {
             let back = u128::from(self.span) * (self.columns - column) as u128;

@@ -7,12 +7,14 @@ use proto::v1::{Mode, QuorumMeaning};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct QuorumOptions {
     pub keyspace: String,
-    /// The evaluated settings, starting with the current ones.
+    /// The availability under each evaluated quorum setting. The first entry is the current
+    /// setting.
     pub all: Vec<QuorumMeaning>,
 }
 
-/// Returns the R, W and mode settings to compare with the current ones: majority quorums, R=1 with
-/// W=N, R=N with W=1, R=W=1, and the current quorums in the other mode.
+/// Returns the alternative (R, W, mode) settings to compare with the current setting. The
+/// candidates are majority quorums, R=1 with W=N, R=N with W=1, R=W=1, and the current R and W with
+/// strict and sloppy mode swapped. Duplicates and the current setting are omitted.
 pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     let (n, majority) = (now.n.max(1), now.n / 2 + 1);
     let other = if now.mode() == Mode::Strict { Mode::Sloppy } else { Mode::Strict };
@@ -32,7 +34,7 @@ pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     found.split_off(1)
 }
 
-/// Returns the user-facing name of a mode.
+/// Returns the user-facing name of a quorum mode.
 pub fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Strict => "strict",
@@ -42,13 +44,13 @@ pub fn mode_name(mode: Mode) -> &'static str {
 }
 
 impl Cluster {
-    /// Stores the evaluated quorum settings of a keyspace.
+    /// Stores the availability of a keyspace under its current and alternative quorum settings.
     pub fn set_quorum_options(&mut self, options: QuorumOptions, now: Millis) {
         self.details.quorum_options = Some((options, now));
     }
 
-    /// Returns the evaluated quorum settings of `keyspace`, current settings first, unless the data
-    /// is missing or stale.
+    /// Returns the availability of `keyspace` under each evaluated quorum setting, starting with
+    /// the current setting. Returns `None` if the data is missing or stale.
     pub fn quorum_options(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
         let options = super::details::if_fresh(self.details.quorum_options.as_ref(), now)?;
         (options.keyspace == keyspace).then_some(&options.all)

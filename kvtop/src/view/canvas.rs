@@ -17,7 +17,8 @@ impl<'a> Canvas<'a> {
         Self { buf, click_map: ClickMap::default() }
     }
 
-    /// Registers `area` as a clickable region. Where regions overlap, the later one wins.
+    /// Registers `area` as a clickable region. If regions overlap, the one registered last takes
+    /// precedence.
     pub(super) fn add_click_region(&mut self, area: Rect, target: ClickTarget) {
         let area = area.intersection(self.buf.area);
         if !area.is_empty() {
@@ -25,7 +26,8 @@ impl<'a> Canvas<'a> {
         }
     }
 
-    /// Clears `area` for an overlay and removes all clickable regions, including those outside it.
+    /// Clears `area` so that an overlay can be drawn there. Also removes every clickable region on
+    /// the screen, including those outside `area`.
     pub(super) fn clear_for_overlay(&mut self, area: Rect) {
         self.click_map.0.clear();
         let area = area.intersection(self.buf.area);

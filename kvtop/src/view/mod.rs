@@ -59,7 +59,7 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
     click_map
 }
 
-/// Draws the filter being typed, with example terms if they fit.
+/// Draws the filter input line, followed by example filter terms if there is space for them.
 fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let text = format!(" /{}_", app.filter.text());
     let keys = "zone:a  state!=up  lag>10s  disk>70   Enter apply  Esc clear ";

@@ -28,8 +28,8 @@ pub fn percent(ratio: f64) -> String {
     if percent.abs() < 99.95 { proto::format::percent(ratio) } else { format!("{percent:.0}%") }
 }
 
-/// Formats a share as a percentage without the `%` sign. Uses enough decimals to distinguish shares
-/// in a cluster of `of` nodes.
+/// Formats a node's share of the data as a percentage without the `%` sign. The number of decimal
+/// places grows with `node_count`, so that the shares remain distinguishable in large clusters.
 pub fn share(ratio: f64, of: usize) -> String {
     let decimals = match of {
         ..50 => 1,
@@ -39,7 +39,7 @@ pub fn share(ratio: f64, of: usize) -> String {
     format!("{:.decimals$}", ratio * 100.0)
 }
 
-/// Formats a ratio as a signed whole percentage, such as `+12%` or `0%`.
+/// Formats a ratio as a signed integer percentage, such as `+12%` or `0%`.
 pub fn deviation(ratio: f64) -> String {
     match (ratio * 100.0).round() as i64 {
         0 => "0%".into(),

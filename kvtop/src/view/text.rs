@@ -5,7 +5,8 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 use unicode_width::UnicodeWidthStr;
 
-/// Writes `text` at (`x`, `y`), clipped to `area`, and returns the column after the text.
+/// Draws `text` at (`x`, `y`), clipped to `area`. Returns the x position just past the end of the
+/// text.
 pub(super) fn put(
     buf: &mut Canvas<'_>,
     area: Rect,
@@ -26,7 +27,8 @@ pub(super) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// Truncates `text` to `room` columns, ending it with `…` if it was cut. Do not use it for numbers.
+/// Truncates `text` to `max_width` columns, and ends it with `…` if it was truncated. Do not use
+/// this function for numbers.
 pub(super) fn shorten(text: &str, room: usize) -> String {
     if width(text) <= room {
         return text.to_owned();
@@ -42,7 +44,7 @@ pub(super) fn shorten(text: &str, room: usize) -> String {
     if room > 0 { cut + "…" } else { cut }
 }
 
-/// Wraps `text` at word boundaries into at most `lines` lines of `room` columns.
+/// Wraps `text` at word boundaries into at most `lines` lines of at most `max_width` columns each.
 pub(super) fn wrap(text: &str, room: usize, lines: usize) -> Vec<String> {
     let mut wrapped: Vec<String> = Vec::new();
     // Preserve double spaces, which separate fields.

@@ -1,4 +1,5 @@
-//! Status symbols and colors. Color only reinforces what the symbols already show.
+//! Status symbols and colors. Every status is conveyed by a symbol, so the dashboard is fully
+//! usable without color.
 
 use crate::state::Severity;
 use ratatui_core::buffer::Buffer;
@@ -7,9 +8,9 @@ use ratatui_core::style::{Color, Modifier, Style};
 /// The color capability of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Palette {
-    /// No color: cells have neither a foreground nor a background. Filtering colors out afterward
-    /// would not work, because with `NO_COLOR` crossterm emits a full reset that also clears text
-    /// attributes.
+    /// No color: cells are given neither a foreground nor a background color. Colors cannot simply
+    /// be filtered out at output time, because under `NO_COLOR` crossterm replaces them with a full
+    /// reset that also clears text attributes.
     Mono,
     Ansi16,
     Indexed,
@@ -19,7 +20,8 @@ pub enum Palette {
 /// The terminal's background color.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Background {
-    /// The background is unknown, so colors must be readable on both dark and light.
+    /// The background color is unknown, so colors must be readable on both dark and light
+    /// backgrounds.
     Unknown,
     Dark,
     Light,
@@ -60,7 +62,8 @@ impl Theme {
         }
     }
 
-    /// Returns the sky blue style used for charts and for messages about kvtop itself.
+    /// Returns the sky blue style that is used for charts and for informational messages from
+    /// kvtop.
     pub fn note(&self) -> Style {
         self.pick_color(
             [Color::Cyan, Color::Indexed(74), Color::Rgb(86, 180, 233)],
@@ -83,8 +86,9 @@ impl Theme {
         matches!(self.palette, Palette::Indexed | Palette::Rgb) && !self.ascii
     }
 
-    /// Returns the color of node number `at` out of `all`, blended with the background according to
-    /// `strength`. Avoids the hues used for warnings and charts.
+    /// Returns the color for the node at `index` in a cluster of `node_count` nodes. A `strength`
+    /// below 1 blends the color with the background. The hues reserved for warnings and charts are
+    /// never used.
     pub fn hue(&self, at: usize, all: usize, strength: f64) -> Color {
         // Step by about 2/5 of the hue range so that adjacent nodes get distinct colors.
         let all = all.max(1);
@@ -107,7 +111,8 @@ impl Theme {
         ))
     }
 
-    /// Returns the critical color, blended with the background according to `strength`.
+    /// Returns the color for critical conditions. A `strength` below 1 blends the color with the
+    /// background.
     pub fn critical_color(&self, strength: f64) -> Color {
         let full = if self.background == Background::Light { [190, 50, 30] } else { [235, 95, 70] };
         self.nearest_color(mix(full, self.background_rgb(), 1.0 - strength))
@@ -147,7 +152,8 @@ impl Theme {
         Style::new().add_modifier(Modifier::DIM)
     }
 
-    /// Returns the style for titles. It clears dimming, because titles are drawn over dim borders.
+    /// Returns the bold style used for titles. It also clears the dim attribute, because titles are
+    /// drawn over dimmed borders.
     pub fn bold(&self) -> Style {
         Style::new().add_modifier(Modifier::BOLD).remove_modifier(Modifier::DIM)
     }
@@ -157,8 +163,8 @@ impl Theme {
         Style::new().add_modifier(Modifier::REVERSED)
     }
 
-    /// Replaces all non-ASCII characters if the theme is ASCII-only. Runs last in every frame, so
-    /// it covers all widgets.
+    /// Replaces every non-ASCII character in the buffer if the theme is ASCII-only. This is the
+    /// last step of rendering a frame, so it applies to all widgets.
     pub fn finish(&self, buf: &mut Buffer) {
         if !self.ascii {
             return;
@@ -186,7 +192,7 @@ impl Theme {
     }
 }
 
-/// Blends two colors, where `part` is the fraction of `b`.
+/// Blends two RGB colors. `part` is the weight of `b`, from 0 to 1.
 fn mix(a: [u8; 3], b: [u8; 3], part: f64) -> [u8; 3] {
     let one = |at: usize| f64::from(a[at]) + (f64::from(b[at]) - f64::from(a[at])) * part;
     [one(0) as u8, one(1) as u8, one(2) as u8]

@@ -15,7 +15,7 @@ fn admin_app(scene: &Scene, protected: Option<&str>) -> App {
     app
 }
 
-/// Types keys and returns the effect of the last one.
+/// Types each character of `keys` as a key press, and returns the effect of the last one.
 fn type_keys(app: &mut App, keys: &str) -> Effect {
     let mut effect = Effect::None;
     for c in keys.chars() {
@@ -35,7 +35,8 @@ fn frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 
-/// Selects n7, chooses the action whose label contains `label`, and returns the resulting request.
+/// Selects node n7, chooses the admin action whose label contains `label`, and returns the
+/// resulting request with its ID.
 fn choose(app: &mut App, label: &str) -> (u64, AdminRequest) {
     type_keys(app, "4/n7\nga");
     focus_choice(app, label);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
-/// Returns an address that refuses connections. This process holds the port, so nothing else can
-/// listen there.
+/// Returns an address that refuses connections. The test process keeps the port bound, so no other
+/// process can listen on it.
 fn refusing_address() -> &'static str {
     static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(|| {
         let socket = TcpSocket::new_v4().expect("failed to create a socket");
@@ -39,7 +39,8 @@ fn run(args: &[&str]) -> (Option<i32>, String, String) {
     split_output(kvtop(args).output().expect("failed to run kvtop"))
 }
 
-/// Starts kvtop, so that several runs can wait for their samples concurrently.
+/// Spawns kvtop and returns a closure that waits for its exit code, stdout and stderr. This lets
+/// several kvtop processes collect their samples concurrently.
 fn start(mut command: Command) -> impl FnOnce() -> (Option<i32>, String, String) {
     let child = command
         .stdout(Stdio::piped())

@@ -22,7 +22,8 @@ fn scenes() -> Vec<(&'static str, App)> {
     ]
 }
 
-/// The same clusters in the other views. Built once, because several tests draw them.
+/// Named dashboards for every view other than the overview. They are built once and shared, because
+/// several tests render them.
 static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(views);
 
 fn views() -> Vec<(String, App)> {
@@ -55,7 +56,8 @@ fn views() -> Vec<(String, App)> {
     views
 }
 
-/// Returns the ring and moves views for busy, idle and empty scenes.
+/// Builds named dashboards that show the ring and moves views, for clusters that are rebalancing,
+/// idle or not yet connected.
 fn ring_and_moves_views() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", app_with_details(&Scene::new(3, &[]), 75)),

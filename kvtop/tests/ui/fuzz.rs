@@ -1,4 +1,5 @@
-//! Renders after arbitrary events, at arbitrary sizes, and checks that nothing panics.
+//! A property test that applies arbitrary events, renders the dashboard at arbitrary sizes, and
+//! checks that nothing panics.
 
 use crate::fixture::{START, Scene, draw, plan, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -64,8 +65,9 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Corrupts a cluster view with missing fields, unusual names and nonsensical numbers, since a node
-/// could send anything.
+/// Corrupts a cluster view with missing fields, unusual names and out-of-range numbers, because
+/// kvtop must tolerate any response from a node. Each bit of `corruption_mask` enables a different
+/// corruption.
 fn garble_view(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterView {
     let bit = |n: u8| how >> n & 1 == 1;
     if bit(0) {

@@ -1,4 +1,5 @@
-//! Keyboard and mouse input: filtering, sorting, selection, history and copying.
+//! Tests of keyboard and mouse input: filtering, sorting, selection, history navigation and
+//! copying.
 
 use crate::fixture::{START, Scene, app_with_details, app_with_samples, draw, sample, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -30,7 +31,7 @@ fn frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 
-/// Clicks the first occurrence of `what` on the screen.
+/// Clicks the first occurrence of `label` on the screen.
 fn click(app: &mut App, what: &str) {
     let mut buf = Buffer::empty(Rect::new(0, 0, 120, 40));
     let spots = view::render(app, &Theme::MONO, buf.area, &mut buf);

@@ -18,7 +18,7 @@ fn now() -> Millis {
         as Millis
 }
 
-/// A dashboard and its feed, without a terminal.
+/// A test harness that connects a dashboard to its network feed, without a terminal.
 struct Session {
     app: App,
     feed: feed::FeedHandle,
@@ -217,7 +217,7 @@ async fn change_is_planned_applied_and_replanned_when_stale() {
     );
 }
 
-/// Waits for the response to the admin request with ID `number`.
+/// Waits for the response to the admin request with ID `request_id`.
 async fn wait_for_response(feed: &mut feed::FeedHandle, number: u64) -> AdminResponse {
     let answered = tokio::time::timeout(Duration::from_secs(10), async {
         loop {

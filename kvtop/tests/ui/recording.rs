@@ -8,7 +8,7 @@ use kvtop::keymap::Action;
 use kvtop::record::{Recorder, RecordingReader};
 use kvtop::view::theme::Theme;
 
-/// Returns `seconds` seconds of feed events. A node fails in the last second.
+/// Generates feed events that cover `seconds` seconds. One node fails in the last second.
 fn feed_events(seconds: u64) -> Vec<(u64, FeedEvent)> {
     let sample = |second: u64| {
         let down: &[usize] = if second + 1 == seconds { &[7] } else { &[] };

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A running kvtop, which is killed if the test fails.
+/// A kvtop process running in a pseudo-terminal. The process is killed on drop, so a failed test
+/// does not leave it running.
 pub(crate) struct Session {
     child: Child,
     terminal: Arc<Pty>,
@@ -23,7 +24,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn start(endpoint: &str, variables: &[(&str, &str)]) -> Self {
         let (terminal, device) = open().expect("failed to open a pseudo-terminal");
-        terminal.resize(Size::new(24, 80)).expect("the terminal can be resized");
+        terminal.resize(Size::new(24, 80)).expect("failed to resize the pseudo-terminal");
         let initial_settings = settings(&terminal);
         let child = Command::new(env!("CARGO_BIN_EXE_kvtop"))
             .args(["--endpoint", endpoint])
@@ -31,7 +32,7 @@ impl Session {
             .envs([("LANG", "C.UTF-8"), ("TERM", "xterm-256color")])
             .envs(variables.iter().copied())
             .spawn(device)
-            .expect("kvtop starts");
+            .expect("failed to start kvtop");
         let (terminal, (sender, chunks)) = (Arc::new(terminal), channel());
         let reader = Arc::clone(&terminal);
         std::thread::spawn(move || {
@@ -47,18 +48,18 @@ impl Session {
     pub(crate) fn wait_for(mut self, text: &str) -> Self {
         let deadline = Instant::now() + WAIT_MAX;
         while !self.output().contains(text) {
-            assert!(self.receive(deadline).is_ok(), "{text:?} not in {:?}", self.output());
+            assert!(self.receive(deadline).is_ok(), "expected {text:?} in the output of kvtop: {:?}", self.output());
         }
         self
     }
 
     pub(crate) fn type_keys(self, keys: &str) -> Self {
-        (&*self.terminal).write_all(keys.as_bytes()).expect("the terminal accepts input");
+        (&*self.terminal).write_all(keys.as_bytes()).expect("failed to write to the pseudo-terminal");
         self
     }
 
     pub(crate) fn signal(self, signal: Signal) -> Self {
-        kill_process(Pid::from_child(&self.child), signal).expect("kvtop is running");
+        kill_process(Pid::from_child(&self.child), signal).expect("failed to send a signal to kvtop");
         self
     }
 
@@ -67,8 +68,8 @@ impl Session {
     pub(crate) fn expect_exit(mut self, code: i32) -> String {
         let deadline = Instant::now() + WAIT_MAX;
         let end = std::iter::repeat_with(|| self.receive(deadline)).find_map(Result::err);
-        assert_eq!(end, Some(RecvTimeoutError::Disconnected), "no exit: {:?}", self.output());
-        let status = self.child.wait().expect("kvtop exits");
+        assert_eq!(end, Some(RecvTimeoutError::Disconnected), "kvtop did not exit before the deadline; output: {:?}", self.output());
+        let status = self.child.wait().expect("failed to wait for kvtop");
         assert_eq!(status.code(), Some(code), "{:?}", self.output());
         assert_eq!(settings(&self.terminal), self.initial_settings);
         self.output()
@@ -93,7 +94,7 @@ impl Drop for Session {
     }
 }
 
-/// Returns the terminal modes and control characters in a comparable form.
+/// Formats the terminal's modes and control characters as a string, so that they can be compared.
 fn settings(terminal: &Pty) -> String {
-    format!("{:?}", rustix::termios::tcgetattr(terminal).expect("the terminal has settings"))
+    format!("{:?}", rustix::termios::tcgetattr(terminal).expect("failed to read the terminal settings"))
 }

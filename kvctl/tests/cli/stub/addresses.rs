@@ -1,27 +1,28 @@
-//! Addresses with no node, or with a server that does not behave like one.
+//! Helpers that provide faulty endpoints: ports with no listener, and servers that do not behave
+//! like a kvd node.
 
 use std::io::{Read, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 
-/// Returns an address that refuses connections. This process holds the port, so nothing else can
-/// listen on it.
+/// Returns an address that refuses connections. The test process keeps the port bound, so no other
+/// process can listen on it.
 pub(crate) fn closed_address() -> &'static str {
     static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(reserve_port);
     &PORT.1
 }
 
-/// An empty HTTP/2 SETTINGS frame, which is the first thing that a server sends.
+/// An empty HTTP/2 SETTINGS frame, which a server must send first on a new connection.
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// Returns the address of a server that starts an HTTP/2 connection and then never responds.
+/// Starts a server that sends the HTTP/2 preface and then never responds. Returns its address.
 pub(crate) fn unresponsive_server() -> String {
     http2_server(|_| std::thread::sleep(Duration::from_secs(60)))
 }
 
-/// Returns the address of a server that starts an HTTP/2 connection and closes it on the first
-/// request.
+/// Starts a server that sends the HTTP/2 preface and closes the connection when the first request
+/// arrives. Returns its address.
 pub(crate) fn disconnecting_server() -> String {
     http2_server(|mut stream| {
         // Read the client preface and the start of the request.
@@ -36,8 +37,8 @@ pub(crate) fn disconnecting_server() -> String {
     })
 }
 
-/// Returns the address of a server that sends `reply` to every client, and then closes the
-/// connection unless `reply` is empty.
+/// Starts a server that sends `reply` to every client and then closes the connection. If `reply` is
+/// empty, the connection is left open. Returns the server's address.
 pub(crate) fn fixed_reply_server(reply: &'static [u8]) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -68,8 +69,8 @@ fn http2_server(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 
     address
 }
 
-/// Reserves a port and returns it with its address. Connections are refused until a node listens on
-/// it.
+/// Binds a free loopback port without listening on it, and returns the socket and its address.
+/// Connections are refused until a stub node listens on the socket.
 pub(crate) fn reserve_port() -> (TcpSocket, String) {
     let port = TcpSocket::new_v4().unwrap();
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();

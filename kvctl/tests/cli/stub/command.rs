@@ -37,7 +37,7 @@ impl RunningCommand {
         Self { child, stderr, captured: Vec::new() }
     }
 
-    /// Waits until the process prints a line containing `words` on stderr.
+    /// Waits until the process prints a line to stderr that contains `needle`.
     pub(crate) fn wait_for_line(&mut self, words: &str) {
         loop {
             let before = self.captured.len();

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 /// A stub node that runs for the duration of a test.
 pub(crate) struct StubNode {
     pub(crate) address: String,
-    /// The node's configurable behaviour and the requests that it has received.
+    /// The node's configurable behavior, and a record of the requests that it has received.
     pub(crate) plans: Arc<Mutex<StubState>>,
     _runtime: tokio::runtime::Runtime,
 }
@@ -28,7 +28,8 @@ impl StubNode {
         Self::start_at(reserve_port().0, cluster, None)
     }
 
-    /// Starts a node that rejects every request with `code` until that setting is cleared.
+    /// Starts a stub node that rejects every request with the error `code` until the test clears
+    /// [`StubState::closed`].
     pub(crate) fn closed(code: ErrorCode) -> Self {
         Self::start_at(reserve_port().0, 1, Some(code))
     }
@@ -69,9 +70,11 @@ struct StubService {
 #[derive(Default)]
 struct StoredData {
     counter: u64,
-    /// The request ID of the put that was rejected as draining.
+    /// The request ID of the put that the stub rejected with a draining error. The retry must use
+    /// the same ID.
     drained: Option<bytes::Bytes>,
-    /// Number of scans of the `back/` prefix. The first few are missing a replica.
+    /// Number of scans of the `back/` prefix so far. The first three scans report a missing
+    /// replica.
     scans: u32,
     keys: BTreeMap<Vec<u8>, Vec<Sibling>>,
 }
@@ -99,7 +102,7 @@ fn keyspace() -> Keyspace {
 }
 
 impl StubService {
-    /// Fails if the node is set to reject requests.
+    /// Returns an error if the stub is configured to reject all requests.
     fn check_open(&self) -> Result<(), Status> {
         let closed = self.plans.lock().unwrap().closed;
         closed.map_or(Ok(()), |code| Err(error_status(code, "this node is not accepting requests")))
@@ -111,7 +114,8 @@ impl StubService {
         (plans.keyspace.clone(), plans.replicas_up)
     }
 
-    /// Encodes a context as the cluster ID followed by the last counter seen.
+    /// Encodes a causal context, which consists of the cluster ID and the highest write counter
+    /// that the client has seen.
     fn context(&self, counter: u64) -> Vec<u8> {
         let mut context = vec![self.cluster];
         context.extend(counter.to_be_bytes());
@@ -136,8 +140,8 @@ impl StubService {
         last.map_or_else(Vec::new, |last| self.context(last))
     }
 
-    /// Returns the context that a write replaces: the writer's own, or one that covers all current
-    /// values.
+    /// Returns the causal context to use for a write. This is the client's context, unless the
+    /// client sent none and set `replace`, in which case the context covers all current siblings.
     fn effective_context(&self, key: &[u8], context: bytes::Bytes, replace: bool) -> bytes::Bytes {
         let state = self.values.lock().unwrap();
         match state.keys.get(key) {

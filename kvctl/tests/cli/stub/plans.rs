@@ -4,16 +4,18 @@ use super::{error_status, keyspace};
 use proto::v1::*;
 use tonic::Status;
 
-/// The stub node's behaviour and request history. A plan becomes stale when `ring` changes. An
-/// operation advances by one copy each time it is queried, unless it is stuck.
+/// The stub node's configurable behavior and request history. A plan becomes stale when `ring`
+/// changes. Each time an operation is queried, it transfers one more replica, unless `stuck` is
+/// set.
 pub(crate) struct StubState {
     pub(crate) ring: u64,
-    /// Whether the ring changes after every plan is created.
+    /// Whether the stub increments the ring version after creating each plan, which makes the plan
+    /// stale.
     pub(crate) changes_ring_after_plan: bool,
-    /// Whether plans contain no changes.
+    /// Whether the stub returns plans that contain no changes.
     pub(crate) has_empty_plans: bool,
     pub(crate) stuck: bool,
-    /// The error code with which the node rejects all requests.
+    /// If set, the node rejects all requests with this error code.
     pub(crate) closed: Option<ErrorCode>,
     /// Whether the node has been removed from the cluster.
     pub(crate) removed: bool,
@@ -21,20 +23,22 @@ pub(crate) struct StubState {
     /// Number of safety requests received.
     pub(crate) safety_requests: u32,
     pub(crate) requests: u32,
-    /// The margin reported for keyspace "default". Older kvd versions report none.
+    /// The quorum margin that the stub reports for the `default` keyspace. `None` simulates an
+    /// older kvd version that does not report it.
     pub(crate) margin: Option<i32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
-    /// Whether batches of puts fail as if the connection had been lost.
+    /// Whether batched puts fail with a simulated connection loss.
     pub(crate) loses_batches: bool,
-    /// Every put that arrived, individually or in a batch.
+    /// Every put request that the stub has received, whether sent individually or in a batch.
     pub(crate) puts: Vec<PutRequest>,
-    /// A value that another client stores just before the next put arrives.
+    /// A value that the stub stores just before it handles the next put, to simulate a concurrent
+    /// write by another client.
     pub(crate) racing_value: Option<bytes::Bytes>,
     pub(crate) verdict: Verdict,
     pub(crate) node: NodeView,
     pub(crate) events: Vec<NodeEvents>,
-    /// The nodes in the view other than the stub node itself.
+    /// The other nodes to include in the stub's cluster view.
     pub(crate) others: Vec<NodeView>,
     pub(crate) plan_requests: Vec<MakePlanRequest>,
     pub(crate) applied: Vec<ApplyPlanRequest>,
@@ -78,7 +82,7 @@ impl Default for StubState {
     }
 }
 
-/// Returns whether a change loses data that exists only on a dead node.
+/// Returns whether a change removes a dead node, which the stub treats as causing data loss.
 fn loses_data(change: &Change) -> bool {
     matches!(&change.change, Some(change::Change::Remove(remove)) if remove.dead)
 }
@@ -223,7 +227,7 @@ impl StubState {
     }
 }
 
-/// Advances an operation by one copy.
+/// Simulates the transfer of one more replica. If `stuck` is set, reports a stuck transfer instead.
 fn advance(op: &mut Op, stuck: bool) {
     if stuck {
         op.stuck = vec![Stuck {

@@ -1,4 +1,5 @@
-//! Layouts for terminals that are too small for boxes: health, problems and request rates.
+//! Compact layouts for terminals that are too small for bordered panes. They show the health
+//! summary, unhealthy nodes and request rates.
 
 use super::moves;
 use crate::app::App;
@@ -119,7 +120,8 @@ fn draw_problem(
     }
 }
 
-/// Describes a node's share and disk warnings, if any.
+/// Formats a node's warnings about its share of the data and its disk usage. Returns an empty
+/// string if there are none.
 fn warning_text(node: &Node) -> String {
     let mut text = String::new();
     if let (Some(by), true) = (node.deviation(), node.share_severity() > Severity::Ok) {

@@ -13,10 +13,10 @@ use crate::view::widgets::plan;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Maximum width of the dialog. Longer lines are hard to read.
+/// Maximum width of the dialog, in columns. The limit keeps lines short enough to read easily.
 const COLUMNS_MAX: u16 = 96;
 
-/// Maximum number of lines that one message wraps to.
+/// Maximum number of lines that a wrapped message may occupy.
 const WRAPPED_MAX: usize = 8;
 
 /// Draws the dialog on top of the contents of `area`.
@@ -117,8 +117,8 @@ fn body_lines(app: &App, dialog: &Dialog) -> TextLines {
     }
 }
 
-/// Describes the effect of stopping a node that is to be drained, since draining usually precedes a
-/// shutdown.
+/// For a drain action, describes how stopping the node would affect requests. This is shown because
+/// a drain usually precedes a shutdown.
 fn stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     let AdminAction::SetServing { node, on: false } = action else { return None };
     let safety = app.cluster()?.safety(node, app.displayed_time())?;
@@ -164,7 +164,7 @@ fn draw_menu(rows: &[&str], row: usize, theme: &Theme, area: Rect, buf: &mut Can
     }
 }
 
-/// Draws the bottom row: either the text input or the buttons, with Cancel first.
+/// Draws the bottom row of the dialog, which contains either a text input or the buttons.
 fn draw_controls(
     app: &App,
     dialog: &Dialog,
@@ -210,7 +210,7 @@ fn draw_controls(
     }
 }
 
-/// Returns the longest suffix of `text` that fits in `room` columns.
+/// Returns the longest suffix of `text` that fits in `available` columns.
 fn tail(text: &str, room: usize) -> String {
     let mut rest = text;
     while width(rest) > room {

@@ -1,4 +1,5 @@
-//! The partitions that one node replicates, with their other replicas and live replica counts.
+//! The table of the partitions that one node replicates. Each row lists a partition's replicas and
+//! how many of them are live.
 
 use crate::state::{Node, Ring, Severity};
 use crate::view::canvas::Canvas;
@@ -46,7 +47,7 @@ const PARTITIONS: [Column<PartitionRow>; 4] = [
     },
 ];
 
-/// Returns a summary of a node's state, replicas and share.
+/// Builds the lines that summarize a node's state, its replicas and its share of the data.
 pub(crate) fn node_summary(
     node: &Node,
     ring: &Ring,
@@ -94,7 +95,8 @@ fn describe_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
     format!("{held} of {}: {}", ring.partitions(), by_order.join("  "))
 }
 
-/// Formats a share change, such as `9.4% → 7.6% → 6.8%`, and the number of pending replicas.
+/// Formats a node's share before, during and after an operation, such as `9.4% → 7.6% → 6.8%`,
+/// followed by the number of replicas that it has yet to receive.
 fn describe_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
     let waits = match change.waiting {
         0 => String::new(),
@@ -103,7 +105,7 @@ fn describe_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
     format!("change    {}{waits}", format_share_change(change, at))
 }
 
-/// Formats a node's share before, during and after a change.
+/// Formats a node's share of the data before, during and after an operation.
 pub(crate) fn format_share_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
     shares.map(|share| format_share(share, at)).join(" → ")

@@ -210,7 +210,8 @@ fn mode(view: &KeyspaceView, _: &RenderContext<'_>) -> (String, Severity) {
     (view.keyspace.as_ref().map_or(UNKNOWN, |it| mode_name(it.mode())).into(), Severity::Ok)
 }
 
-/// Formats `ok`, or the number of partitions in which requests fail.
+/// Formats a keyspace's availability as `ok`, or as the number of partitions in which requests
+/// fail.
 fn availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Severity) {
     match partitions {
         0 => ("ok".into(), Severity::Ok),
@@ -221,7 +222,7 @@ fn availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Severity)
     }
 }
 
-/// Describes the effect of one more node failure.
+/// Formats the table cell that shows how one more node failure would affect the keyspace.
 fn margin_cell(view: &KeyspaceView, _: &RenderContext<'_>) -> (String, Severity) {
     match (view.no_margin, view.by_fallbacks) {
         (0, 0) => ("no impact".into(), Severity::Ok),

@@ -1,5 +1,5 @@
-//! The lag screen: missing writes per replica, their age and trend, and the last anti-entropy
-//! check.
+//! The lag screen. It shows how many writes each node is missing, how old they are, whether the
+//! backlog is shrinking, and when anti-entropy last verified the node.
 
 use crate::app::App;
 use crate::state::{
@@ -23,7 +23,7 @@ use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Number of cells in the sparkline. Each covers 75 seconds.
+/// Width of the lag sparkline, in cells. Each cell covers 75 seconds.
 const SPARKLINE_CELLS: usize = 12;
 
 /// Height of the hints and anti-entropy panes, in lines.
@@ -138,7 +138,7 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     dim_if_stale(app, body, buf);
 }
 
-/// Draws the definitions of "lag" and "checked", which are easy to misread.
+/// Draws a legend that defines the `lag` and `checked` columns, and returns the area below it.
 fn draw_legend(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -> Rect {
     let words = [
         "lag = age of the oldest write known to be missing (+ at least, ? unknown)",
@@ -167,7 +167,8 @@ fn oldest_missing_line(node: &Node, now: Millis) -> Option<(String, Severity)> {
     Some((format!("oldest   {age}, {bytes} total"), level))
 }
 
-/// Describes which nodes hold hints for `node`, the drain rate, and any gaps in that information.
+/// Builds the lines that describe the pending hints for `node`: which nodes hold them, how fast
+/// they are draining, and whether this information is incomplete.
 pub(crate) fn hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> TextLines {
     let mut rows_of_text = Vec::new();
     let lag = node.lag();
@@ -207,8 +208,8 @@ pub(crate) fn hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> Tex
     rows_of_text
 }
 
-/// Returns the nodes that hold hints for `node` with their counts, such as `n12 2.2k`, largest
-/// first. A `?` marks the last known count of a node that is not up.
+/// Formats one label, such as `n12 2.2k`, for each node that holds hints for `node`, sorted by
+/// descending hint count. If a holder is not up, its last known count is marked with `?`.
 fn hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     let kept = |holder: &Node| -> Option<(u64, String)> {
         let stats = holder.view.stats.as_ref()?;
@@ -222,7 +223,8 @@ fn hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     holders.into_iter().map(|(_, text)| text).collect()
 }
 
-/// Joins as many items as fit after `label`, and appends the number of omitted items.
+/// Returns `label` followed by as many `items` as fit in `max_width` columns, and then the number
+/// of items omitted.
 pub(crate) fn join_to_fit(label: &str, items: &[String], room: usize) -> String {
     let mut text = label.to_owned();
     for (at, item) in items.iter().enumerate() {
@@ -237,7 +239,8 @@ pub(crate) fn join_to_fit(label: &str, items: &[String], room: usize) -> String 
     text
 }
 
-/// Describes the anti-entropy status: the oldest check, the running rounds and their results.
+/// Builds the lines that describe the anti-entropy status: the least recently verified node, the
+/// rounds in progress and the results of earlier rounds.
 fn anti_entropy_lines(app: &App, cluster: &Cluster, now: Millis, area_width: u16) -> TextLines {
     let room = usize::from(area_width).saturating_sub(2);
     let oldest = cluster.nodes.iter().filter_map(|node| Some((node.checked_at()?, node)));
@@ -295,7 +298,8 @@ fn strip_title(each: usize, room: usize) -> String {
     if width(&full) <= room { full } else { what }
 }
 
-/// Draws one cell per partition or group of partitions, followed by a summary line.
+/// Draws the lag of all partitions as a strip of cells, followed by a summary line. Each cell
+/// represents one partition or a group of adjacent partitions.
 fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let now = cluster.connected_node_time(app.displayed_time());
     let shown = app.displayed_time();
@@ -357,7 +361,7 @@ fn state(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     (format!("{} {word}", symbol(level)), level)
 }
 
-/// Returns `+` if the lag is only a lower bound.
+/// Returns `+` if the reported lag is only a lower bound, and an empty string otherwise.
 fn lower_bound_suffix(lag: Lag) -> &'static str {
     if matches!(lag, Lag::Since { more: true, .. }) { "+" } else { "" }
 }
@@ -379,7 +383,8 @@ fn missing_bytes_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) 
     (text, Severity::Ok)
 }
 
-/// Returns a sparkline of recent lag, scaled to its maximum. Periods without data are blank.
+/// Formats a sparkline of the node's recent lag, scaled to the highest value. Periods without data
+/// are left blank.
 pub(crate) fn sparkline_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let end = at.cluster.view.observed_at_ms;
     let slices = at.cluster.lag_history(node).map(|track| track.slices(end, SPARKLINE_CELLS));
@@ -402,7 +407,8 @@ fn eta_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     (eta.unwrap_or_default(), Severity::Ok)
 }
 
-/// Formats the drain rate, such as `-40/s`. A `+` means that the backlog is growing.
+/// Formats the rate at which the backlog of missing writes changes, such as `-40/s`. A `+` sign
+/// means that the backlog is growing.
 fn drain_text(track: &LagHistory, lag: Lag) -> Option<String> {
     let Lag::Since { .. } = lag else { return None };
     let by = track.drain_rate()?;
@@ -410,7 +416,8 @@ fn drain_text(track: &LagHistory, lag: Lag) -> Option<String> {
     Some(if by == 0.0 { "0/s".into() } else { format!("{sign}{}/s", rate(by.abs())) })
 }
 
-/// Estimates the time until the node catches up at the recent rate, or says why it will not.
+/// Formats the estimated time until the node catches up at the current drain rate. Returns
+/// `growing` or `stalled` if the backlog is not shrinking.
 fn eta_text(track: &LagHistory, node: &Node) -> Option<String> {
     let Lag::Since { .. } = node.lag() else { return None };
     let by = track.drain_rate()?;

@@ -51,7 +51,8 @@ fn title(app: &App) -> String {
     }
 }
 
-/// Describes which nodes the events come from. An older kvd reports only its own events.
+/// Describes which nodes supplied the displayed events. If the connected node runs an older kvd
+/// version, only that node's own events are available.
 fn event_sources(app: &App) -> String {
     let Some(cluster) = app.cluster() else { return UNKNOWN.into() };
     match cluster.log.coverage() {

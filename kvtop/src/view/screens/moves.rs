@@ -1,4 +1,5 @@
-//! The moves screen: progress, transfers and stalls of current operations, and past operations.
+//! The moves screen. It shows the progress of running operations, including their active and stuck
+//! transfers, and lists finished operations.
 
 use super::holdings::format_share_change;
 use crate::app::App;
@@ -25,7 +26,8 @@ const BAR_WIDTH: usize = 6;
 /// Maximum width of the state column. The queue pane shows the full reason for a stuck transfer.
 const STATE_WIDTH_MAX: usize = 25;
 
-/// The operator is shown only if this many columns remain for the operation's description.
+/// Minimum width reserved for an operation's description. The name of the operator who started it
+/// is omitted if it would leave less space than this.
 const DESCRIPTION_WIDTH_MIN: usize = 16;
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
@@ -100,8 +102,8 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-/// Returns a one-line summary of the running operations, based on the cluster sample, or `None` if
-/// there are none.
+/// Formats a one-line summary of the running operations in the latest cluster sample. Returns
+/// `None` if no operation is running.
 pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<String> {
     let op = cluster.view.ops.first()?;
     let mut parts = vec![format!("{MOVING} {}", op.id), summary_amount(op)];
@@ -186,7 +188,8 @@ fn draw_compact(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Can
         .draw(at, theme, rest, buf);
 }
 
-/// Returns the message shown when there are no details of a running operation.
+/// Builds the lines shown when no operation is running, or when the details of the running
+/// operation have not arrived yet.
 fn idle_lines(at: &RenderContext<'_>) -> TextLines {
     match (at.cluster.operations(at.local_now), at.cluster.view.ops.is_empty()) {
         (Some(_), _) => {
@@ -285,7 +288,8 @@ fn draw_running(
     }
 }
 
-/// Divides `all` lines, including borders, among the transfer, share, queue and history panes.
+/// Divides the available height, which includes borders, among the transfer, share, queue and
+/// history panes.
 fn pane_heights(all: u16, pairs: usize, shares: usize, queue: usize, ended: usize) -> [u16; 4] {
     let to_height = |lines: usize| u16::try_from(lines).unwrap_or(u16::MAX);
     let with_ended = ended > 0 && all >= 28;
@@ -332,8 +336,8 @@ fn draw_progress(
     below(body, y + 2 - body.y)
 }
 
-/// Formats the title, such as `op-7f3a  + n13 zone a, ..  by alice  running 16m48s  1 stuck`. The
-/// description is truncated first.
+/// Formats an operation's title line, such as `op-7f3a  + n13 zone a, ..  by alice  running 16m48s
+/// 1 stuck`. If the line is too long, the description is truncated before any other part.
 fn title(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
     let age = duration(at.now.saturating_sub(op.at_ms));
     let mut tail = format!("  {} {age}", op_state_name(op.state()));
@@ -398,8 +402,8 @@ fn format_progress(op: &Op) -> String {
     }
 }
 
-/// Formats the transfer rate, rate limit, ETA and transition counts, omitting parts that do not
-/// fit.
+/// Formats an operation's transfer rate, rate limit, ETA and layout transition counts on one line.
+/// Parts that do not fit are omitted.
 fn rate_line(op: &Op, room: usize) -> String {
     let bound = match op.throttle {
         0 => "no limit".to_owned(),
@@ -435,7 +439,8 @@ fn eta(op: &Op) -> String {
     }
 }
 
-/// Lists the nodes whose share changes, largest change first, with as many per line as fit.
+/// Builds the lines that list the nodes whose share of the data is changing, largest change first.
+/// Each line holds as many nodes as fit.
 fn share_lines(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
     let mut changing: Vec<&MoveNode> = op.nodes.iter().filter(|node| is_changing(node)).collect();
     let by = |node: &MoveNode| (node.share_after - node.share_before).abs();
@@ -457,7 +462,8 @@ fn share_lines(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
     cells.chunks(per_line).map(line).collect()
 }
 
-/// Truncates the share list to `height` lines, using the last line to report how many were omitted.
+/// Truncates the list of share changes to `height` lines. If lines are omitted, the last line
+/// reports how many.
 fn truncate_share_lines(mut shares: TextLines, height: u16) -> TextLines {
     let height = usize::from(height);
     if shares.len() > height && height > 1 {
@@ -468,7 +474,8 @@ fn truncate_share_lines(mut shares: TextLines, height: u16) -> TextLines {
     shares
 }
 
-/// Returns a line with the number of active transfers and a relevant kvctl command.
+/// Builds the first line of the queue pane, which shows the number of active transfers and a
+/// suggested kvctl command.
 fn queue_lines(op: &Op) -> TextLines {
     let begun: usize = op.pairs.iter().map(|pair| pair.moving.len()).sum();
     let command = match op.state() {
@@ -525,18 +532,20 @@ fn describe_stuck(it: &Stuck, now: Millis) -> String {
 struct PairRow {
     pair: MovePair,
     rate: Option<f64>,
-    /// The time since which a transfer between the two nodes has been stuck.
+    /// The time at which a transfer between the two nodes became stuck, if one is stuck.
     stuck_since: Option<Millis>,
 }
 
 impl PairRow {
-    /// Returns whether the pair is finished or has not started, in which case it has no rate.
+    /// Returns whether the transfers between this pair of nodes have finished or not yet started.
+    /// An idle pair has no transfer rate.
     fn is_idle(&self) -> bool {
         is_transfer_complete(&self.pair) || self.pair.why.is_empty() && self.pair.moving.is_empty()
     }
 }
 
-/// Returns the table rows, ordered by state: stuck, active, queued, then finished.
+/// Builds one table row per node pair. Stuck pairs come first, followed by active, queued and
+/// finished pairs.
 fn pair_rows(moves: &Operations, op: &Op) -> Vec<PairRow> {
     let stuck_since = |pair: &MovePair| {
         let stuck = op.stuck.iter().find(|it| it.node == pair.to && it.from == pair.from);
@@ -610,7 +619,7 @@ fn state(row: &PairRow, at: &RenderContext<'_>) -> (String, Severity) {
     (text, Severity::Ok)
 }
 
-/// Formats the progress of one partition, such as `#77 ████░░ 68%`.
+/// Formats the transfer progress of one partition, such as `#77 ████░░ 68%`.
 fn describe_transfer(moving: &Moving) -> String {
     let ratio = moving.progress_ratio.clamp(0.0, 1.0);
     let full = (ratio * BAR_WIDTH as f64) as usize;

@@ -24,11 +24,12 @@ use ratatui_core::style::Style;
 /// Height of each row of panes, in lines.
 const PANE_HEIGHT: u16 = 5;
 
-/// The minimum width for showing charts, and the number of log lines kept when they are shown.
+/// Minimum terminal width at which charts are shown. [`LOG_LINES_MIN`] lines remain reserved for
+/// the log.
 const CHARTS_WIDTH_MIN: u16 = 100;
 const LOG_LINES_MIN: u16 = 4;
 
-/// Draws the selected node.
+/// Draws the detail view of the selected node.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let node = app.node();
     let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.view.name));
@@ -124,7 +125,8 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     dim_if_stale(app, body, buf);
 }
 
-/// Returns the node's name, followed by as many identifying details as fit.
+/// Builds the title line, which contains the node's name and as many of its address, zone, weight,
+/// version and ID as fit.
 fn title_line(node: &Node, room: u16) -> TextLines {
     let seen = &node.view;
     let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
@@ -144,8 +146,8 @@ fn title_line(node: &Node, room: u16) -> TextLines {
     vec![(text, Severity::Ok)]
 }
 
-/// Describes the node's state, its duration and cause, and whether the node is excluded from read
-/// quorums.
+/// Builds the line that shows the node's state, how long it has been in that state and why, and
+/// whether the node is excluded from read quorums.
 fn state_line(node: &Node, now: Millis) -> TextLines {
     let (text, level) = state(node, now);
     let since = match node.state() {
@@ -168,7 +170,7 @@ fn state_line(node: &Node, now: Millis) -> TextLines {
     vec![(format!("{text}{why}{}", node.view.why), level)]
 }
 
-/// Describes the effect on requests of stopping the node.
+/// Builds the lines that describe how stopping the node would affect requests.
 fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLines {
     let room = usize::from(room).saturating_sub(2);
     let Some(safety) = at.cluster.safety(&node.view.name, at.local_now) else {
@@ -198,8 +200,8 @@ fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLine
     text_lines
 }
 
-/// Returns the partitions of the keyspace "default" that would lose quorum without the node. Empty
-/// if the replica status is not available.
+/// Returns labels for the partitions of the `default` keyspace that would lose quorum if the node
+/// stopped. The list is empty if the replica status has not been fetched.
 fn partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
     let quorum = at.cluster.quorum();
     let reply_data = at.cluster.partitions(at.local_now).zip(quorum);
@@ -208,7 +210,8 @@ fn partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
     at_risk.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
 }
 
-/// Returns the node's key figures, one per line, for terminals that are too small for panes.
+/// Builds a list of the node's main metrics, one per line, for terminals that are too small for
+/// panes.
 fn key_figures(node: &Node, at: &RenderContext<'_>) -> TextLines {
     let now = at.now;
     let ((lag, level), (checked, checked_level)) =
@@ -229,7 +232,8 @@ fn ago_suffix(age: &str) -> &'static str {
     if age == UNKNOWN { "" } else { " ago" }
 }
 
-/// Lists the node's peers, grouped by the state in which they see it.
+/// Builds the lines that list the node's peers, grouped by the liveness state that each peer
+/// reports for the node.
 fn peer_state_lines(node: &Node, area_width: u16) -> TextLines {
     if node.view.seen_by.is_empty() {
         return vec![("(no reports)".into(), Severity::Unknown)];
@@ -275,8 +279,8 @@ fn load_title(node: &Node, now: Millis) -> String {
     }
 }
 
-/// Describes the node's load. Rates are either current or unknown, while sizes are the last
-/// reported values.
+/// Builds the lines that describe the node's load. Outdated request rates are shown as unknown,
+/// whereas sizes always show the last reported value.
 fn load_lines(node: &Node, now: Millis) -> TextLines {
     let old = now.saturating_sub(node.view.stats_at_ms) > STATS_AGE_MAX;
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
@@ -327,8 +331,8 @@ fn replicas_title(node: &Node) -> String {
     format!("Replicas: {}, {} of total", node.view.copies, percent(node.view.share_ratio))
 }
 
-/// Counts the node's partitions by number of live replicas on other nodes. Empty if the replica
-/// status is not available.
+/// Counts the node's partitions, grouped by how many live replicas they have on other nodes. The
+/// result is empty if the replica status has not been fetched.
 fn other_replica_counts(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
     let reply_data = cluster.partitions(app.displayed_time());
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()

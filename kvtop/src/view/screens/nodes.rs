@@ -1,4 +1,4 @@
-//! The node table. The least important columns are dropped first when space is short.
+//! The node table. If the terminal is too narrow, the least important columns are dropped first.
 
 use super::compact;
 use crate::app::App;
@@ -20,7 +20,7 @@ use ratatui_core::layout::Rect;
 /// Maximum displayed length of a name. Longer names are truncated.
 const NAME_MAX: usize = 20;
 
-/// Number of leading columns that the overview also shows.
+/// Number of columns, counted from the start of [`COLUMNS`], that the overview screen shows.
 const OVERVIEW_COLUMNS: usize = 18;
 
 const COLUMNS: [Column; 23] = [
@@ -199,7 +199,7 @@ pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas
     chrome::dim_if_stale(app, body, buf);
 }
 
-/// Returns the detail line for the selected node, limited to `room` columns.
+/// Formats the line of details shown for the selected node, truncated to `max_width` columns.
 fn detail_line(node: &Node, now: Millis, room: usize) -> String {
     let seen = &node.view;
     let since = duration(now.saturating_sub(seen.since_ms));
@@ -251,7 +251,8 @@ fn stats_cell(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String
     (fresh.map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
-/// Formats a latency. `-` means that there were no requests to measure, as opposed to unknown.
+/// Formats a latency, or returns `-` if there were no requests to measure. This differs from `?`,
+/// which marks an unknown value.
 fn latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

@@ -1,5 +1,5 @@
-//! The overview screen: availability, risks and suggested actions. Has a layout for each terminal
-//! size.
+//! The overview screen, which shows availability, current risks and suggested actions. Its layout
+//! adapts to the terminal size.
 
 use super::{compact, moves, nodes};
 use crate::app::App;
@@ -14,7 +14,8 @@ use crate::view::widgets::{event_log, request_rates, ring_health};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Minimum height of the node table: the header, one node and the count of omitted nodes.
+/// Minimum height of the node table. It fits the header, one node, and a line that counts the
+/// omitted nodes.
 const TABLE_MIN: u16 = 3;
 
 /// Number of lines reserved for charts, regardless of the number of nodes.

@@ -1,5 +1,5 @@
-//! The ring screen: one node's replicas next to the shares of all nodes. Large clusters use
-//! [`shares`].
+//! The ring screen. It shows the placement of one node's replicas next to a table of every node's
+//! share of the data. Large clusters use the layout in [`shares`] instead.
 
 use super::holdings::{NAME_MAX, draw_partitions, format_share, node_summary};
 use super::share_table::{draw_share_table, draw_share_table_with_colors, is_changing};
@@ -21,7 +21,8 @@ use crate::view::widgets::table::{self, RenderContext};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Maximum cluster size for the ring and list layout, which is not informative for more nodes.
+/// The largest cluster size, in nodes, for which the ring is drawn. Larger clusters use the
+/// [`shares`] layout, because a ring is not informative at that scale.
 const NODES_MAX: usize = 24;
 
 /// Number of lines below the ring for its legend.
@@ -34,7 +35,7 @@ const RING_LINES: (u16, u16) = (8, 18);
 const WIDE: u16 = 110;
 const TALL: u16 = 24;
 
-/// Maximum number of cells in the ring. More cells would take more width than they are worth.
+/// Maximum number of cells in the ring. A finer resolution would not justify the additional width.
 const CELLS_MAX: usize = 256;
 
 /// Draws the ring view.
@@ -190,7 +191,8 @@ fn draw_center_summary(
     }
 }
 
-/// Returns the node whose replicas are shown: the selected node, or the first in the list.
+/// Returns the node whose replicas are displayed. This is the selected node, or the first node in
+/// the list if none is selected.
 pub(crate) fn focused_node(app: &App) -> Option<&Node> {
     app.node().or_else(|| app.nodes().into_iter().next())
 }
@@ -199,7 +201,7 @@ pub(crate) fn draw_layout_pending(theme: &Theme, area: Rect, buf: &mut Canvas<'_
     put(buf, area, area.x + 1, area.y, "? waiting for the layout", theme.dim());
 }
 
-/// Returns a one-line summary of the placement, omitting parts that do not fit.
+/// Formats a one-line summary of the replica placement. Parts that do not fit are omitted.
 fn summary(at: &RenderContext<'_>, room: usize) -> (String, Severity) {
     let mut parts = Vec::new();
     let mut level = Severity::Ok;
@@ -247,7 +249,8 @@ fn summary(at: &RenderContext<'_>, room: usize) -> (String, Severity) {
     (text, level)
 }
 
-/// Draws one node's replicas along a closed ring, with the node's summary inside it.
+/// Draws the ring as a loop of cells that marks one node's replicas, with a summary of the node
+/// inside the loop.
 fn draw_replica_ring(
     node: &Node,
     ring: &Ring,
@@ -288,8 +291,9 @@ fn draw_replica_ring(
     put(buf, area, area.x + 1, y, &shorten(&legend, room), theme.dim());
 }
 
-/// Returns a cell's symbol: the replica position for a single partition, or a bar for the fraction
-/// replicated if the cell covers several.
+/// Returns the symbol for one ring cell. For a cell with a single partition, this is the node's
+/// position in the preference list. For a cell with several partitions, it is a bar whose height
+/// shows the fraction that the node replicates.
 fn replica_symbol(positions: &[Option<usize>]) -> &'static str {
     const DIGITS: [&str; 9] = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let held = positions.iter().flatten().count();
@@ -300,7 +304,8 @@ fn replica_symbol(positions: &[Option<usize>]) -> &'static str {
     }
 }
 
-/// A closed ring of cells, numbered clockwise from the top left.
+/// A rectangular loop of terminal cells that represents the ring. Cells are numbered clockwise from
+/// the top left.
 #[derive(Debug)]
 struct CellRing {
     width: u16,
@@ -309,8 +314,9 @@ struct CellRing {
 }
 
 impl CellRing {
-    /// Returns the largest ring that fits, or `None` if the area is too small. The number of cells
-    /// is a power of two, so that each covers the same number of partitions.
+    /// Creates the largest ring that fits in the given size, or returns `None` if the area is too
+    /// small. The number of cells is a power of two, so that every cell covers the same number of
+    /// partitions.
     fn fit(partitions: usize, width: u16, height: u16) -> Option<Self> {
         let height = height.min(RING_LINES.1);
         let room = 2 * usize::from(width) + 2 * usize::from(height.checked_sub(2)?);
@@ -323,7 +329,8 @@ impl CellRing {
         (width >= 2 && height >= RING_LINES.0).then_some(Self { width, height, cells })
     }
 
-    /// Returns the area for the node summary: inside the ring, or next to it if the ring is narrow.
+    /// Returns the area in which to draw the node summary. It is inside the ring, or next to the
+    /// ring if the ring is too narrow.
     fn summary_area(&self, area: Rect) -> Rect {
         let beside = area.width.saturating_sub(self.width + 2);
         match self.width >= beside {
@@ -349,7 +356,7 @@ impl CellRing {
     }
 }
 
-/// Returns the title of the live replica strip for the given size.
+/// Formats the title of the strip that shows each partition's live replica count.
 pub(crate) fn strip_title(at: &RenderContext<'_>, area_width: u16, rows: u16) -> String {
     let room = usize::from(area_width).saturating_sub(6);
     ring_health::strip_title(at.cluster, area_width.saturating_sub(2), rows, room)

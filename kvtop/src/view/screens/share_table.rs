@@ -1,4 +1,5 @@
-//! The table of node shares, with their deviation from fair or their planned change.
+//! The table of each node's share of the data. It shows the deviation from the fair share, or the
+//! planned change while an operation is running.
 
 use super::holdings::{NAME_MAX, format_share};
 use crate::app::App;
@@ -14,7 +15,8 @@ use proto::v1::{MoveNode, NodeState};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
-/// The table's columns. The first, the color swatch, is used only with the ring diagram.
+/// The columns of the share table. The first column is a color swatch, which is shown only next to
+/// the ring diagram.
 const COLUMNS: [Column; 9] = [
     SWATCH,
     NAME,
@@ -51,7 +53,8 @@ const COLUMNS: [Column; 9] = [
     Column { rank: 3, ..STOP_COLUMN },
 ];
 
-/// The columns used during a layout change, when the change in share matters more than balance.
+/// The columns of the share table during a layout transition. They show how each share changes,
+/// instead of how balanced the shares are.
 const CHANGE_COLUMNS: [Column; 8] = [
     SWATCH,
     NAME,
@@ -118,7 +121,7 @@ pub(crate) fn draw_share_table(
     table::render(app, at.cluster, columns, theme, area, buf);
 }
 
-/// Draws the share table with each node's color before its name.
+/// Draws the share table, with a swatch of each node's diagram color before its name.
 pub(crate) fn draw_share_table_with_colors(
     app: &App,
     at: &RenderContext<'_>,
@@ -137,7 +140,7 @@ pub(crate) fn draw_share_table_with_colors(
     }
 }
 
-/// Returns whether a running operation reports share changes.
+/// Returns whether a running operation is changing any node's share of the data.
 pub(crate) fn is_changing(at: &RenderContext<'_>) -> bool {
     let moves = at.cluster.operations(at.local_now);
     moves.is_some_and(|moves| moves.in_progress().any(|op| !op.nodes.is_empty()))
@@ -168,7 +171,8 @@ pub(crate) fn status_symbol(
     }
 }
 
-/// Formats a share in percent. The `%` sign is omitted to keep the cells narrow.
+/// Formats a node's share of the data as a percentage. The `%` sign is omitted to keep the column
+/// narrow.
 fn share_cell(node: &Node, at: &RenderContext<'_>, of: fn(&MoveNode) -> f64) -> (String, Severity) {
     let change = at.cluster.share_change(&node.view.name, at.local_now);
     let ratio = change.map_or(node.view.share_ratio, of);

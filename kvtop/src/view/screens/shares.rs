@@ -1,4 +1,5 @@
-//! Shares in a large cluster: a symbol per node, the distribution of deviations and the outliers.
+//! The ring screen's layout for large clusters. It shows a grid with one symbol per node, a
+//! histogram of the deviations from the fair share, and a table of the outliers.
 
 use super::holdings::{draw_partitions, node_summary};
 use super::ring::{draw_layout_pending, focused_node, strip_title};
@@ -25,13 +26,14 @@ const LABELS: [&str; 7] = ["< -9%", "-9..-6", "-6..-3", "-3..+3", "+3..+6", "+6.
 /// Height of the histogram, in lines.
 const HISTOGRAM_HEIGHT: u16 = LABELS.len() as u16;
 
-/// Nodes closer than this to their fair share are drawn as a dot, so that outliers stand out.
+/// The deviation from the fair share below which a node is drawn as a dot, so that outliers stand
+/// out.
 const FAIR_TOLERANCE: f64 = 0.025;
 
-/// The deviation that one step of bar height represents.
+/// The deviation from the fair share that corresponds to one level of bar height.
 const STEP: f64 = 0.05;
 
-/// Number of symbols between spaces in the grid.
+/// Number of symbols in each space-separated group in the node grid.
 const GROUP_SIZE: usize = 10;
 
 /// Draws the large-cluster ring view below the summary line.
@@ -93,7 +95,8 @@ struct NodeGrid<'a> {
 }
 
 impl<'a> NodeGrid<'a> {
-    /// Builds the grid with the fewest nodes per symbol that fits in `lines` lines.
+    /// Builds the most detailed grid that fits in `lines` lines, by putting as few nodes as
+    /// possible into each cell.
     fn fit(at: &RenderContext<'a>, room: usize, lines: usize) -> Self {
         let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
         for node in &at.cluster.nodes {
@@ -162,7 +165,8 @@ impl<'a> NodeGrid<'a> {
     }
 }
 
-/// Returns the symbol for the worst of `nodes`, in reverse video if one of them is selected.
+/// Returns the symbol and style for a grid cell, based on the node in `nodes` with the worst
+/// condition. The style is reverse video if the cell contains the selected node.
 fn cell_symbol(
     app: &App,
     nodes: &[&Node],

@@ -6,7 +6,8 @@ use crate::view::number::{UNKNOWN, count, deviation, duration};
 use crate::view::theme::{MOVING, symbol};
 use proto::v1::{Membership, NodeState};
 
-/// Half the width of the deviation bar. It represents a deviation of 25%.
+/// Width of each half of the deviation bar, in columns. A full half represents a deviation of 25%
+/// from the fair share.
 pub(crate) const BAR_HALF: usize = 4;
 
 /// Formats a node's state, including how long it has been down or suspect.
@@ -61,7 +62,8 @@ pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     (text, lag.severity(now))
 }
 
-/// Formats whether the node is safe to stop and, if not, how many partitions would lose quorum.
+/// Formats the table cell that shows whether the node is safe to stop. If it is not, the cell shows
+/// how many partitions would lose quorum.
 pub(crate) fn safe_to_stop_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     match at.cluster.safety(&node.view.name, at.local_now) {
         None => (UNKNOWN.into(), Severity::Unknown),
@@ -71,7 +73,8 @@ pub(crate) fn safe_to_stop_cell(node: &Node, at: &RenderContext<'_>) -> (String,
     }
 }
 
-/// Formats the time since the node was last verified in sync with its worst peer.
+/// Formats the time since anti-entropy last verified that the node was in sync, using the least
+/// recently verified peer.
 pub(crate) fn checked_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let age = node.checked_at().map(|then| duration(at.now.saturating_sub(then)));
     (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_severity(at.now))
@@ -91,13 +94,15 @@ pub(crate) const STOP_COLUMN: super::table::Column = super::table::Column {
     cell: safe_to_stop_cell,
 };
 
-/// Appends the severity symbol, or a space if there is none, so that numbers stay aligned.
+/// Appends the severity symbol to `text`. For [`Severity::Ok`] a space is appended instead, so that
+/// numbers stay aligned.
 pub(crate) fn with_symbol(text: String, level: Severity) -> (String, Severity) {
     let mark = if level == Severity::Ok { " " } else { symbol(level) };
     (format!("{text} {mark}"), level)
 }
 
-/// Returns a bar for the node's deviation from its fair share, such as `██▌┊     `.
+/// Formats a horizontal bar that shows the node's deviation from its fair share, such as `██▌┊
+/// `.
 pub(crate) fn deviation_bar(node: &Node) -> String {
     let Some(deviation) = node.deviation() else {
         return UNKNOWN.into();

@@ -1,4 +1,5 @@
-//! A time series chart with two values and four levels per cell.
+//! A time series chart drawn with braille characters. Each terminal cell shows two data points with
+//! four height levels.
 
 use crate::app::App;
 use crate::event::ClickTarget;
@@ -9,7 +10,8 @@ use crate::view::text::{put, shorten, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
-/// The resolution of a braille cell: two values across and four levels high.
+/// Number of data points per terminal cell. A braille character is two dots wide and four dots
+/// high.
 const VALUES_PER_CELL: usize = 2;
 const LEVELS_PER_CELL: usize = 4;
 
@@ -17,22 +19,23 @@ const LEVELS_PER_CELL: usize = 4;
 const DOTS: [[u32; LEVELS_PER_CELL]; VALUES_PER_CELL] =
     [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
 
-/// Scale factor that leaves room above the maximum, so that a constant series does not fill the
-/// pane.
+/// Factor by which the y-axis extends above the maximum value, so that a constant series does not
+/// fill the whole pane.
 const HEADROOM: f64 = 1.15;
 
 /// The data and style of one chart.
 pub(crate) struct Chart {
     /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
-    /// A second series that never exceeds the first. The area under it is drawn brighter.
+    /// An optional second series whose values never exceed `values`. The area under this series is
+    /// drawn brighter.
     pub(crate) inner_values: Vec<Option<f64>>,
     /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
     pub(crate) y_max: Option<f64>,
     pub(crate) severity: Severity,
 }
 
-/// Divides a time window into the slices for a chart that is `columns` wide.
+/// Divides a time window into one slice per data point, for a chart that is `columns` cells wide.
 pub(crate) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
     Slices { end, span, columns: usize::from(columns) * VALUES_PER_CELL }
 }
@@ -51,8 +54,8 @@ impl Chart {
         self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
     }
 
-    /// Draws the chart into `area` and highlights the `marked` time range. Clicking a column shows
-    /// the cluster as of that time.
+    /// Draws the chart into `area` and highlights the `marked` time range. Each column is
+    /// registered as a click target that shows the cluster as of the column's time.
     pub(crate) fn draw(
         &self,
         slices: Slices,
@@ -109,8 +112,8 @@ impl Chart {
     }
 }
 
-/// Returns the braille character with the given dot heights on the left and right, or `None` if
-/// both are zero.
+/// Returns the braille character whose left and right dot columns are filled to the given heights,
+/// or `None` if both heights are zero.
 fn braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
     let dots = heights.iter().zip(DOTS).flat_map(|(height, dots)| dots.into_iter().take(*height));
     let dots = dots.fold(0, |all, dot| all | dot);

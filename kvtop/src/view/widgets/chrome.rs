@@ -1,4 +1,5 @@
-//! The parts that all screens share: header, tabs, health summary, key hints and small layouts.
+//! The elements that all screens share: the header, tabs, health summary and key hints, and the
+//! layouts for small terminals.
 
 use super::frame::{self, PaneRow};
 use super::table::RenderContext;
@@ -13,14 +14,14 @@ use crate::view::text::{below, fade, put, shorten, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
-/// The layout size class of the terminal.
+/// The size class of the terminal, which determines the screen layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SizeClass {
-    /// Only a few words about the most important fact.
+    /// The terminal fits only a few words, so only the most important status is shown.
     Tiny,
-    /// Plain lines without borders.
+    /// The terminal fits plain lines of text, but no borders.
     Brief,
-    /// A single bordered pane.
+    /// The terminal fits a single bordered pane.
     Pane,
     Full,
 }
@@ -62,7 +63,8 @@ pub(crate) fn draw_tiny(
     dim_if_stale(app, rest, buf);
 }
 
-/// Draws the header and, if `with_health` is set, the health headline. `paint` draws the rest.
+/// Draws the header and, if `with_health` is set, the health headline. Then calls `paint` to fill
+/// the remaining area.
 pub(crate) fn draw_brief(
     app: &App,
     theme: &Theme,
@@ -85,7 +87,8 @@ pub(crate) fn draw_brief(
     dim_if_stale(app, rest, buf);
 }
 
-/// Draws the header, the health headline and a single pane that `paint` fills.
+/// Draws the header, the health headline and a single bordered pane. Then calls `paint` to fill the
+/// pane.
 pub(crate) fn draw_single_pane(
     app: &App,
     theme: &Theme,
@@ -207,8 +210,8 @@ pub(crate) fn dim_if_stale(app: &App, body: Rect, buf: &mut Canvas<'_>) {
     }
 }
 
-/// Returns as many of the most important key hints as fit in `room` columns. The keys that switch
-/// views are included only if there is no tab bar.
+/// Formats the footer's key hints, keeping the most important ones that fit in `max_width` columns.
+/// The keys that switch views are included only if there is no tab bar.
 pub(crate) fn key_hints(app: &App, room: usize, with_tabs: bool) -> String {
     let is_open = |action| {
         let views = [

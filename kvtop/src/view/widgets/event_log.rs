@@ -7,7 +7,8 @@ use crate::view::text::{put, shorten, width};
 use crate::view::theme::{Theme, symbol};
 use ratatui_core::layout::Rect;
 
-/// Maximum number of reporting nodes listed by name. For more nodes, only the count is shown.
+/// Maximum number of reporting nodes to list by name. If more nodes reported an event, only their
+/// count is shown.
 const NAMES_MAX: usize = 4;
 
 /// Draws as many log entries as fit, newest first.
@@ -18,8 +19,8 @@ pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Can
     }
 }
 
-/// Draws one entry after the prefix `head`. The reporting nodes are appended if they fit, because
-/// an event is often about the node that reported it.
+/// Draws one log entry, prefixed with `head`. The names of the nodes that reported the event are
+/// appended if they fit, because an event often concerns the node that reported it.
 pub(crate) fn draw_entry(
     entry: &LogEntry,
     head: &str,

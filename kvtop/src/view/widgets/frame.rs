@@ -1,4 +1,5 @@
-//! Boxes that share their borders, such as `├─ Title ──┬─ Title ──┤`.
+//! Draws grids of titled panes in which adjacent panes share a border, such as `├─ Title ──┬─ Title
+//! ──┤`.
 
 use crate::view::canvas::Canvas;
 use crate::view::text::{put, shorten};
@@ -45,13 +46,13 @@ impl PaneRow {
     }
 }
 
-/// Returns the total height of `bands`, including borders.
+/// Returns the total height of the given pane rows, including borders.
 pub(crate) fn height(bands: &[PaneRow]) -> u16 {
     bands.iter().map(|band| band.height + 1).sum::<u16>() + 1
 }
 
-/// Draws the borders, with `foot` in the bottom border. Returns the inner areas of the panes, from
-/// left to right and top to bottom.
+/// Draws the borders and titles of the panes, with `footer` in the bottom border. Returns the inner
+/// area of each pane, ordered from left to right and top to bottom.
 pub(crate) fn draw(
     area: Rect,
     bands: &[PaneRow],

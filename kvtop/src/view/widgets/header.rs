@@ -9,8 +9,8 @@ use crate::view::theme::{Theme, symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
-/// A segment of the header line. Segments with the highest `rank` are dropped first when space is
-/// short.
+/// A segment of the header line. If the line is too long, the segments with the highest `rank` are
+/// dropped first.
 struct Segment {
     text: String,
     rank: u8,
@@ -87,8 +87,8 @@ fn right_segments(app: &App, theme: &Theme, room: usize) -> Vec<Segment> {
     ]
 }
 
-/// Returns the longest form of the connection status (LIVE, PAUSED, STALE or connecting) that fits,
-/// and whether to highlight it.
+/// Formats the connection status (LIVE, PAUSED, STALE or connecting) in the longest form that fits
+/// in `max_width` columns. Also returns whether the status should be highlighted.
 fn status(app: &App, room: usize) -> (String, bool) {
     let age = duration(app.age().unwrap_or(0));
     let trying = |brief: bool| match &app.attempt {
@@ -147,7 +147,8 @@ fn total_width(left: &[Segment], right: &[Segment]) -> usize {
     length(left) + gap + length(right)
 }
 
-/// Removes the lowest-priority segments from both sides. Returns false if none are left.
+/// Removes the segments with the lowest priority from both sides of the header. Returns false if
+/// there were no segments to remove.
 fn drop_lowest_priority(left: &mut Vec<Segment>, right: &mut Vec<Segment>) -> bool {
     let Some(worst) = left.iter().chain(right.iter()).map(|piece| piece.rank).max() else {
         return false;

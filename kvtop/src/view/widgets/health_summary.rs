@@ -19,8 +19,8 @@ pub(crate) struct StyledLine {
     style: Style,
 }
 
-/// Wraps the health summary to `room` columns. `lines` gives the maximum number of lines for the
-/// headline, the impact and the next step.
+/// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` holds the line
+/// limits for the headline, the impact and the suggested next step.
 pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<StyledLine> {
     let health = health_text(app);
     let head = format!("{} {}", symbol(health.severity), health.headline);
@@ -55,7 +55,8 @@ pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u1
 struct HealthText {
     severity: Severity,
     headline: String,
-    /// The label for the `impact` line, which shows the cause instead while disconnected.
+    /// The label of the second line. It is `impact` while connected, and `why` while disconnected,
+    /// when the line explains the connection failure.
     label: &'static str,
     impact: String,
     next: String,
@@ -84,7 +85,8 @@ fn connected_text(cluster: &Cluster) -> HealthText {
     }
 }
 
-/// Returns the summary for a lost connection, in which the last known health is marked as outdated.
+/// Builds the health summary shown after the connection is lost. It presents the last known health
+/// as outdated.
 fn disconnected_text(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> HealthText {
     let was = cluster.view.verdict.clone().unwrap_or_default();
     let age = duration(app.age().unwrap_or(0));
@@ -133,7 +135,8 @@ fn or_unknown(text: &str) -> &str {
     if text.is_empty() { UNKNOWN } else { text }
 }
 
-/// Returns the health symbol and the first problem, such as `▲ n7 3m`, within `room` columns.
+/// Formats a minimal health summary that fits in `max_width` columns. It consists of the health
+/// symbol and the main problem, such as `▲ n7 3m`.
 pub(crate) fn short_summary(app: &App, room: usize) -> (Severity, String) {
     let (level, forms) = short_summary_forms(app);
     let forms = forms.into_iter().map(|form| format!("{} {form}", symbol(level)));

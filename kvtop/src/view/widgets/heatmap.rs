@@ -1,5 +1,5 @@
-//! A latency heatmap with a column per interval and a row per latency range. It reveals what
-//! quantiles hide, such as a bimodal distribution.
+//! A latency heatmap with one column per time interval and one row per latency range. It shows
+//! patterns that percentiles hide, such as a bimodal distribution.
 
 use crate::event::ClickTarget;
 use crate::state::{Cluster, Severity, Slices, Window};

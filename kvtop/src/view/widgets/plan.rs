@@ -6,7 +6,8 @@ use crate::view::theme::symbol;
 use proto::plan::{facts, losses, node_row, nodes_by_change};
 use proto::v1::Plan;
 
-/// Returns the full text of a plan: the changes, transfers, safety, data loss and resulting shares.
+/// Formats a plan as lines of text. They cover the changes, the data transfers, the safety checks,
+/// any data loss and the resulting shares.
 pub(crate) fn lines(plan: &Plan) -> TextLines {
     let plain = |text: String| (text, Severity::Ok);
     let mut text_lines: TextLines = plan.lines.iter().cloned().map(plain).collect();
@@ -25,7 +26,8 @@ pub(crate) fn lines(plan: &Plan) -> TextLines {
     text_lines
 }
 
-/// Returns a table row for each node, largest change first.
+/// Formats the plan's node table: a header, followed by one row per node with the largest change
+/// first.
 fn node_rows(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));

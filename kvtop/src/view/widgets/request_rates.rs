@@ -19,7 +19,8 @@ type RateSelector = fn(&Rates) -> f64;
 /// Width of a formatted rate.
 const RATE_WIDTH: usize = 7;
 
-/// Returns the pane title, which includes the number of reporting nodes if some are missing.
+/// Formats the pane title. If some nodes have not reported their rates, the title includes the
+/// number of nodes that have.
 pub(crate) fn title(app: &App, cluster: &Cluster) -> String {
     let (counted, nodes) = (cluster.total_rates().1, cluster.nodes.len());
     let when = window_label(app);
@@ -63,8 +64,8 @@ pub(crate) fn render(
     }
 }
 
-/// Formats the rates on one line, such as `get 1.52k/s  put 516/s`, omitting parts that do not fit
-/// in `room` columns.
+/// Formats the request rates on one line, such as `get 1.52k/s  put 516/s`. Parts that do not fit
+/// in `max_width` columns are omitted.
 pub(crate) fn summary_line(app: &App, cluster: &Cluster, room: usize) -> String {
     let rates = cluster.total_rates().0;
     let parts = [
@@ -114,7 +115,7 @@ fn slices(app: &App, cluster: &Cluster, columns: usize, what: RateSelector) -> V
     cluster.history.rates(slices, what)
 }
 
-/// Returns a sparkline scaled to the maximum value, with a space for each unknown value.
+/// Formats a sparkline scaled to the largest value. Unknown values are drawn as spaces.
 pub(crate) fn sparkline(slices: &[Option<f64>]) -> String {
     let most = slices.iter().flatten().copied().fold(0.0, f64::max);
     let top = (SPARKS.len() - 1) as f64;

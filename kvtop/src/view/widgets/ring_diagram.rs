@@ -1,5 +1,5 @@
-//! Draws the ring as concentric circles, one per replica rank. Each node has its own hue, and the
-//! selected node is highlighted.
+//! Draws the ring as concentric circles, one for each position in the preference list. Each node
+//! has its own color, and the selected node is highlighted.
 
 use crate::event::ClickTarget;
 use crate::state::{Cluster, Member, Millis, Node, Ring, Uid};
@@ -11,7 +11,8 @@ use ratatui_core::style::{Color, Style};
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 
-/// Minimum width of the diagram. Narrower circles blend together and leave no room for text inside.
+/// Minimum width of the diagram, in columns. In a narrower diagram, the circles blend together and
+/// leave no space for text in the center.
 const COLUMNS_MIN: u16 = 40;
 
 /// Maximum replication factor that is drawn. With more replicas, each circle would be one pixel
@@ -22,10 +23,11 @@ const REPLICAS_MAX: usize = 5;
 const HOLE: f64 = 0.47;
 const GAP: f64 = 0.045;
 
-/// The color strength of nodes that are not selected.
+/// The color intensity of unselected nodes, where 1 is full intensity.
 const DIMMED: f64 = 0.45;
 
-/// A pixel that covers more partitions than this shows only the middle one.
+/// Maximum number of partitions that are examined for one pixel. A pixel that covers more
+/// partitions shows only the partition at its center.
 const PARTITIONS_PER_PIXEL_MAX: usize = 4;
 
 /// Duration of one frame of the transfer animation.
@@ -36,7 +38,7 @@ const ANIMATION_STEP: Millis = 500;
 pub(crate) struct RingDiagram<'a> {
     ring: &'a Ring,
     theme: &'a Theme,
-    /// The node in each member slot. `colors` is indexed the same way.
+    /// The node in each member slot of the layout. `colors` is also indexed by member slot.
     nodes: Vec<Option<&'a Node>>,
     colors: Vec<Color>,
     selected: Option<usize>,
@@ -47,8 +49,8 @@ pub(crate) struct RingDiagram<'a> {
 }
 
 impl<'a> RingDiagram<'a> {
-    /// Lays out the diagram in `room`. Returns `None` if it would be too small, the theme has too
-    /// few colors, or there are too many replicas.
+    /// Lays out the diagram within `bounds`. Returns `None` if the area is too small, the theme has
+    /// too few colors, or the replication factor is too high.
     pub(crate) fn fit(
         ring: &'a Ring,
         cluster: &'a Cluster,
@@ -136,8 +138,8 @@ impl<'a> RingDiagram<'a> {
         }
     }
 
-    /// Returns a pixel's color and the slot of the node that it shows, or `None` outside the
-    /// circles.
+    /// Returns the color of a pixel and the member slot of the node that it represents, or `None`
+    /// if the pixel is outside the circles.
     fn pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
         let radius = f64::from(self.area.width) / 2.0;
         let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
@@ -154,9 +156,11 @@ impl<'a> RingDiagram<'a> {
         Some((self.color(slot, partition, x + y), slot))
     }
 
-    /// Returns the member slot and partition shown by a pixel that extends `reach` turns to either
-    /// side of `turn`. If it covers several, prefers replicas in transfer and then those of the
-    /// selected node, so that neither is hidden.
+    /// Returns the member slot and the partition that a pixel represents.
+    ///
+    /// The pixel covers the angles within `reach` of `turn`, both given as fractions of a full
+    /// circle. If it covers several partitions, a replica that is being transferred takes
+    /// precedence, followed by a replica on the selected node, so that neither is hidden.
     fn replica_at(&self, turn: f64, reach: f64, copy: usize) -> Option<(usize, usize)> {
         let all = self.ring.partitions();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
@@ -194,7 +198,8 @@ impl<'a> RingDiagram<'a> {
     }
 }
 
-/// Returns a node's color. It depends on the node's position in name order, not on the sort order.
+/// Returns a node's color. The color is derived from the node's position in name order, so it does
+/// not change when the table is sorted differently.
 pub(crate) fn hue(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
     let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
     theme.hue(place, cluster.nodes.len(), strength)
@@ -219,8 +224,8 @@ mod tests {
         Cluster::new(ClusterView { id: vec![1].into(), nodes, ..Default::default() }, 0)
     }
 
-    /// Returns a ring of 256 partitions with two replicas. The first replicas rotate through nodes
-    /// 1, 2 and 3, except for one on node 4.
+    /// Builds a ring with 256 partitions and two replicas per partition. The first replica rotates
+    /// through nodes 1, 2 and 3, except for a single partition whose first replica is on node 4.
     fn ring() -> Ring {
         let member =
             |uid: &&'static [u8]| proto::v1::Member { uid: (*uid).into(), ..Default::default() };

@@ -1,4 +1,5 @@
-//! The number of live replicas per partition, and the location of under-replicated partitions.
+//! Widgets that show how many live replicas the partitions have, and where on the ring the
+//! under-replicated partitions are.
 
 use crate::state::{Cluster, LiveReplicas, Severity};
 use crate::view::canvas::Canvas;
@@ -22,7 +23,8 @@ pub(crate) fn replicas_height(cluster: &Cluster) -> u16 {
     cluster.live_replicas().map_or(1, |copies| copies.n as u16 + 1)
 }
 
-/// Draws one bar for each live replica count, highest count first.
+/// Draws a histogram of the partitions by number of live replicas, starting with the fully
+/// replicated ones.
 pub(crate) fn draw_replicas(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some(copies) = cluster.live_replicas() else {
         put(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
@@ -39,7 +41,8 @@ pub(crate) fn draw_replicas(cluster: &Cluster, theme: &Theme, area: Rect, buf: &
     }
 }
 
-/// Formats the nonzero counts on one line, such as `replicas 3/3 96  2/3▲ 32`.
+/// Formats the number of partitions at each live replica count on one line, such as `replicas 3/3
+/// 96  2/3▲ 32`. Counts with no partitions are omitted.
 pub(crate) fn summary_line(cluster: &Cluster) -> String {
     let Some(copies) = cluster.live_replicas() else {
         return "replicas ?".into();
@@ -56,7 +59,8 @@ pub(crate) fn summary_line(cluster: &Cluster) -> String {
     format!("replicas {}", counted.join("  "))
 }
 
-/// Returns the title of the partition strip, with a legend if it fits in `room` columns.
+/// Formats the title of the partition strip. A legend is included if it fits in `max_width`
+/// columns.
 pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
     let Some(copies) = cluster.live_replicas() else {
         return "Ring".into();
@@ -84,7 +88,8 @@ pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> u
     partitions.div_ceil(cell_count(partitions, width, rows).max(1))
 }
 
-/// Draws the ring as rows of cells, each showing the worst of its partitions.
+/// Draws the ring as rows of cells. Each cell shows the lowest live replica count among the
+/// partitions that it covers.
 pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (Some(copies), false) = (cluster.live_replicas(), area.is_empty()) else {
         return;
@@ -128,8 +133,8 @@ struct CountRange {
     count: usize,
 }
 
-/// Returns one group per live replica count. If there are more counts than `lines`, the last group
-/// combines the remaining ones.
+/// Groups the live replica counts into at most `lines` histogram bars. Each count gets its own bar
+/// if there is space, and otherwise the last bar combines the lowest counts.
 fn count_ranges(copies: &LiveReplicas, lines: usize) -> Vec<CountRange> {
     if lines == 0 {
         return Vec::new();

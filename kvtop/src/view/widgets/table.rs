@@ -1,4 +1,4 @@
-//! A table that drops its least important columns first when space is short.
+//! A table widget that drops its least important columns first if the terminal is too narrow.
 
 use crate::app::App;
 use crate::event::ClickTarget;
@@ -34,10 +34,11 @@ impl<'a> RenderContext<'a> {
 
 pub(crate) struct Column<Row = Node> {
     pub(crate) title: &'static str,
-    /// The drop order when space is short. The highest rank is dropped first, and rank 0 is always
-    /// kept.
+    /// The column's rank for dropping if the table is too wide. Columns with the highest rank are
+    /// dropped first, and columns with rank 0 are never dropped.
     pub(crate) rank: u8,
-    /// The minimum width, which keeps columns from shifting as their contents change.
+    /// The minimum width of the column, which keeps the layout from shifting as cell contents
+    /// change.
     pub(crate) min_width: usize,
     pub(crate) align_right: bool,
     pub(crate) cell: fn(&Row, &RenderContext<'_>) -> (String, Severity),
@@ -80,13 +81,13 @@ pub(crate) fn render(
     }
 }
 
-/// A scrollable table of arbitrary rows, displayed starting at row `from`.
+/// A scrollable table of arbitrary rows. `from` is the index of the first visible row.
 pub(crate) struct RowTable<'a, Row: 'static> {
     pub(crate) rows: &'a [Row],
     pub(crate) from: usize,
     /// The selected row, which is always kept visible.
     pub(crate) selected: Option<usize>,
-    /// The plural noun for the rows, used in the "more" line.
+    /// The plural noun that names the rows in the overflow line, such as `pairs` in "3 more pairs".
     pub(crate) noun: &'static str,
     pub(crate) columns: &'static [Column<Row>],
 }
@@ -116,7 +117,7 @@ impl<Row> RowTable<'_, Row> {
     }
 }
 
-/// Draws the header and the rows, highlighting the row at index `here`.
+/// Draws the header and the rows, and highlights the row at index `selected_index`.
 fn draw<Row>(
     rows: &[&Row],
     here: Option<usize>,

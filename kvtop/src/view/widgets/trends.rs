@@ -1,4 +1,4 @@
-//! Charts of recent metrics, as many as fit.
+//! A grid of charts of recent metrics. It shows as many charts as fit on the screen.
 
 use super::chart::{Chart, slices, title};
 use super::frame::PaneRow;
@@ -32,14 +32,14 @@ struct Trend<'a> {
     now: String,
     severity: Severity,
     source: DataSource<'a>,
-    /// The formatter for the maximum value.
+    /// The function that formats the maximum value for the chart title.
     format_max: ValueFormatter,
 }
 
 /// The source of a chart's values.
 enum DataSource<'a> {
     Rate(fn(&Rates) -> f64),
-    /// The p99 and p50 latency of puts if true, otherwise of gets.
+    /// The p99 and p50 latencies. The flag selects puts if true and gets if false.
     Latency(bool),
     Gauge(fn(&Gauges) -> Option<f64>),
     /// A gauge in percent, drawn on a fixed scale from 0 to 100.
