@@ -4,7 +4,8 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-/// The replacement for a `format!` placeholder. It is valid as a name, a number and a file name.
+/// The text that is substituted for `format!` placeholders. It is valid as a name, a number and a
+/// file name.
 const PLACEHOLDER_VALUE: &str = "1";
 
 /// A command that a message or a documentation page tells users to run.
@@ -16,8 +17,8 @@ pub(crate) struct DocumentedCommand {
     pub(crate) before: String,
     /// The command's arguments, with quotes and redirections removed.
     pub(crate) words: Vec<String>,
-    /// Whether the command is inline in prose, where it may be incomplete, such as `nodes wait`
-    /// without a node.
+    /// Whether the command appears as inline code in a sentence. An inline command may be
+    /// incomplete, such as `nodes wait` without a node name.
     pub(crate) is_inline: bool,
 }
 
@@ -61,7 +62,7 @@ pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
     texts.into_iter().flat_map(of).collect()
 }
 
-/// Asserts that at least `least` commands were found and that `parse` accepts all of them.
+/// Asserts that at least `min_count` commands were found and that `parse` accepts all of them.
 pub(crate) fn assert_all_parse<E: Display>(
     documented: &[DocumentedCommand],
     least: usize,
@@ -124,7 +125,8 @@ fn string_literals(code: &str) -> Vec<String> {
     found
 }
 
-/// Parses the remainder of a string literal, and returns its contents and the text after it.
+/// Parses a string literal, starting after its opening quote. Returns the literal's contents and
+/// the source text that follows it.
 fn literal(from: &str) -> (String, &str) {
     let (mut text, mut chars) = (String::new(), from.chars());
     while let Some(c) = chars.next() {
@@ -153,8 +155,9 @@ fn fill_placeholders(text: &str) -> String {
     filled.replace('\u{1}', "{").replace('\u{2}', "}")
 }
 
-/// Extracts candidate commands from a Markdown page: lines with a prompt, all lines of `sh` blocks,
-/// and inline code. Inline code is flagged, because it may be incomplete.
+/// Extracts candidate commands from a Markdown page: lines with a shell prompt, all lines of `sh`
+/// blocks, and inline code. The boolean is true for inline code, which may be an incomplete
+/// command.
 fn examples(page: &str) -> Vec<(String, bool)> {
     let mut found = Vec::new();
     for (at, part) in page.split("```").enumerate() {
@@ -172,8 +175,9 @@ fn examples(page: &str) -> Vec<(String, bool)> {
     found
 }
 
-/// Returns the arguments of each `program` command in a text, with the word that precedes it. A
-/// command ends at a shell operator, the end of the line, a backtick or two consecutive spaces.
+/// Finds each `program` command in `text`, and returns the preceding word and the command's
+/// arguments. A command ends at a shell operator, the end of the line, a backtick or two
+/// consecutive spaces.
 fn commands(text: &str, program: &str) -> Vec<(String, Vec<String>)> {
     let mut found = Vec::new();
     for line in text.lines() {

@@ -1,7 +1,7 @@
-//! Injects faults into real nodes: disks that fill up, fail, tear writes, lose power or ignore syncs,
-//! and wrong clocks. Every fault is undone when its handle is dropped.
+//! Injects faults into real nodes: full disks, I/O errors, torn writes, power loss, ignored syncs
+//! and clock skew. Every fault is reverted when its handle is dropped.
 //!
-//! A test has to declare the matching [`crate::requirements`].
+//! A test must declare the corresponding [`crate::requirements`].
 
 use crate::eventually;
 use crate::requirements::{
@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Additional environment variables for a node: see [`Shim`].
+/// Additional environment variables for a node, such as those that configure a [`Shim`].
 pub type Environment = Vec<(&'static str, String)>;
 
 /// Runs a command that the kernel or a sandbox may deny.
@@ -35,7 +35,7 @@ pub(crate) fn run_privileged(command: &mut Command) -> Result<(), UnmetRequireme
         "failed to setup loop device",
         "cannot find an unused loop device",
     ];
-    let Output { status, stderr, .. } = command.output().expect("the tool is installed");
+    let Output { status, stderr, .. } = command.output().expect("failed to start the command");
     if status.success() {
         return Ok(());
     }
@@ -47,13 +47,14 @@ pub(crate) fn run_privileged(command: &mut Command) -> Result<(), UnmetRequireme
 
 /// Runs a command and asserts that it succeeds.
 pub(crate) fn run_checked(command: &mut Command) {
-    let Output { status, stderr, .. } = command.output().expect("the tool is installed");
+    let Output { status, stderr, .. } = command.output().expect("failed to start the command");
     assert!(status.success(), "{command:?}: {status}: {}", String::from_utf8_lossy(&stderr));
 }
 
 // === file systems ===
 
-/// Simulates another program that consumes all free space on a file system until this is dropped.
+/// A background thread that simulates another program consuming all free space on a file system.
+/// The space is released on drop.
 pub struct DiskFiller {
     file: PathBuf,
     stopped: Arc<AtomicBool>,
@@ -94,7 +95,8 @@ impl Drop for DiskFiller {
 /// A private file system that is unmounted on drop.
 pub struct Mount {
     mount_point: TempDir,
-    /// For a loop device: the directory of the disk image, and the tool that cuts its power.
+    /// The directory that holds the disk image, and the tool that simulates power loss. Set only
+    /// for a loop device.
     image: Option<(TempDir, PowerCutTool)>,
 }
 
@@ -116,7 +118,8 @@ impl Mount {
         Ok(Self { mount_point: at, image: None })
     }
 
-    /// Mounts a disk whose power can be cut: ext4 on a loop device backed by a sparse file.
+    /// Mounts an ext4 file system on a loop device backed by a sparse file. This kind of mount
+    /// supports simulated power loss.
     pub fn disk(mib: u32) -> Self {
         LOOP_DEVICE.assert_declared();
         Self::try_disk(mib).expect("failed to mount a loop device")
@@ -208,23 +211,25 @@ impl Shim {
         Self { library }
     }
 
-    /// Returns an environment that completes only half of the `nth` write to a file whose path
-    /// contains `part`, and then kills the process.
+    /// Returns environment variables that inject a torn write. The `nth` write to a file whose path
+    /// contains `path_fragment` is only half completed, and the process is then killed.
     pub fn torn_write(&self, part: &str, nth: u32) -> Environment {
         self.env_with("KVD_SHIM_TEAR", format!("{part}:{nth}"))
     }
 
-    /// Returns an environment in which syncs do nothing but report success.
+    /// Returns environment variables that make sync calls report success without syncing.
     pub fn ignored_sync(&self) -> Environment {
         self.env_with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
-    /// Returns an environment that shifts the wall clock forward by `days`, or back if negative.
+    /// Returns environment variables that shift the wall clock by `days`. A negative value shifts
+    /// it backward.
     pub fn clock_ahead(&self, days: i64) -> Environment {
         self.clock_ahead_seconds(days * 24 * 60 * 60)
     }
 
-    /// Returns an environment that shifts the wall clock forward by `seconds`, or back if negative.
+    /// Returns environment variables that shift the wall clock by `seconds`. A negative value
+    /// shifts it backward.
     pub fn clock_ahead_seconds(&self, seconds: i64) -> Environment {
         self.env_with("KVD_SHIM_CLOCK_S", seconds.to_string())
     }
@@ -235,7 +240,7 @@ impl Shim {
     }
 }
 
-/// Injects a fault into one system call of a process, until this is dropped.
+/// A fault that strace injects into one system call of a process. The fault is removed on drop.
 pub struct SyscallFault {
     strace: Child,
     _log: TempDir,
@@ -256,14 +261,15 @@ impl SyscallFault {
         Self::inject(pid, call, &fault, Some(file)).expect("failed to attach strace")
     }
 
-    /// Checks that strace can attach to another child of this process, as tests require.
+    /// Checks that strace is permitted to attach to a sibling process, which fault injection
+    /// requires.
     pub(crate) fn probe() -> Result<(), UnmetRequirement> {
         require_linux()?;
         require_tools(&["strace"])?;
         let mut child =
             Command::new("cat").stdin(Stdio::piped()).spawn().expect("failed to start cat");
         let attached = Self::inject(child.id(), "fdatasync", "error=EIO", None).map(drop);
-        child.wait().expect("cat exits when its input is closed");
+        child.wait().expect("failed to wait for cat");
         attached
     }
 

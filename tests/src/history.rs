@@ -31,9 +31,10 @@ pub struct RunInfo {
     pub seed: u64,
     /// The name of the keyspace under load.
     pub keyspace: String,
-    /// Whether the keyspace is strict, with R + W > N, so that C2 applies.
+    /// Whether the keyspace uses strict quorums with R + W > N. If so, the C2 checker applies.
     pub strict: bool,
-    /// Whether gets ever read half of the replicas or fewer, in which case C4 does not apply.
+    /// Whether any get may read from half of the replicas or fewer. If so, the C4 checker does not
+    /// apply.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_few: bool,
     /// Whether the keyspace is last-write-wins, in which case C10 applies instead of C1, C2 and C4.
@@ -66,23 +67,23 @@ pub struct Op {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum Action {
-    /// A read at the keyspace's R.
+    /// A read that uses the keyspace's read quorum, R.
     Get,
     /// A read of all N replicas after the load has stopped.
     Final,
-    /// A put of a value that no other operation writes.
+    /// A put. Its value is unique within the history.
     Put {
         /// The name of the value, which also identifies the write.
         value: String,
-        /// The versions that the context covered.
+        /// The versions that the put's causal context covered.
         covers: Vec<Version>,
         /// A short identifier of the context, or empty if no context was sent.
         context: String,
     },
-    /// A delete. It always has a context, because a client cannot tell what a delete without one
-    /// covers.
+    /// A delete. The load always sends a context with a delete, because the client could not
+    /// otherwise determine which versions are deleted.
     Delete {
-        /// The versions that the context covered.
+        /// The versions that the delete's causal context covered.
         covers: Vec<Version>,
         /// A short identifier of the context.
         context: String,
@@ -124,8 +125,8 @@ pub struct Dot {
     pub counter: u64,
 }
 
-/// A stored value together with its dot. The dot is needed because a retried write may be stored
-/// under two dots, of which a context may cover only one.
+/// A stored value together with its dot. The value alone is ambiguous, because a retried write may
+/// be stored under two dots and a context may cover only one of them.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Version {
@@ -176,7 +177,7 @@ impl Op {
     }
 }
 
-/// Prints enough detail to locate the operation in the history file.
+/// Formats the operation with enough detail to locate it in the history file.
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.action {
@@ -382,7 +383,7 @@ impl History {
             let line = serde_json::from_str(line).with_context(|| format!("line {}", at + 1))?;
             read_line(line, &mut run, &mut ops).with_context(|| format!("line {}", at + 1))?;
         }
-        Ok(Self { run: run.context("missing begin line")?, ops: ops.into_values().collect() })
+        Ok(Self { run: run.context("invalid history: the begin line is missing")?, ops: ops.into_values().collect() })
     }
 
     /// Writes the history to a file.
@@ -428,7 +429,7 @@ fn read_line(
             let (invoked_ns, ended_ns, nodes) = (at_ns, None, Vec::new());
             let op = Op { id, session, key, action, invoked_ns, ended_ns, nodes, outcome };
             if ops.insert(id, op).is_some() {
-                bail!("op {id} is invoked twice");
+                bail!("invalid history: operation {id} is invoked twice");
             }
             return Ok(());
         }
@@ -441,7 +442,7 @@ fn read_line(
         }
     };
     let op =
-        ops.get_mut(&id).with_context(|| format!("op {id} completes but was never invoked"))?;
+        ops.get_mut(&id).with_context(|| format!("invalid history: operation {id} completes but was never invoked"))?;
     (op.ended_ns, op.nodes, op.outcome) = (Some(ended_ns), asked, outcome);
     Ok(())
 }

@@ -19,7 +19,7 @@ pub struct HttpResponse {
 
 impl HttpResponse {
     /// Parses the status line and headers, and returns them with the offset of the body. Returns
-    /// `None` if the head is incomplete.
+    /// `None` if the headers have not been fully received.
     fn parse_head(received: &[u8]) -> Option<(Self, usize)> {
         let end = received.windows(4).position(|four| four == b"\r\n\r\n")?;
         let head = String::from_utf8_lossy(&received[..end]);
@@ -103,8 +103,8 @@ pub fn send_raw(stream: &mut (impl Read + Write), bytes: &[u8], is_head: bool) -
 /// A keep-alive connection, like those in an application's connection pool.
 pub struct Connection {
     address: String,
-    /// The socket. It is `None` while a request is in flight, so that a cancelled request cannot
-    /// leave its response for the next caller.
+    /// The socket, or `None` while a request is in flight. A cancelled request therefore closes the
+    /// socket, so the next caller cannot receive a stale response.
     stream: Option<tokio::net::TcpStream>,
 }
 

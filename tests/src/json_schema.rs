@@ -1,7 +1,8 @@
 //! A validator for the subset of JSON Schema 2020-12 that `kvctl schema` prints.
 //!
-//! A general validator takes longer to compile than the whole suite. This one panics on any keyword
-//! that it does not implement, so it cannot accept a document by overlooking a constraint.
+//! A general-purpose validator would take longer to compile than the entire test suite. This
+//! validator panics on any keyword that it does not implement, so it never accepts a document by
+//! ignoring a constraint.
 
 use serde_json::Value;
 
@@ -20,7 +21,7 @@ fn check_schema(schema: &Value) {
     if schema.is_boolean() {
         return;
     }
-    for (keyword, argument) in schema.as_object().expect("a schema is an object or a boolean") {
+    for (keyword, argument) in schema.as_object().expect("a schema must be an object or a boolean") {
         match (keyword.as_str(), argument) {
             ("$schema" | "title" | "description" | "format", Value::String(_))
             | ("minimum" | "maximum", Value::Number(_))

@@ -18,7 +18,8 @@ const KEYS_PER_WRITER: u64 = 64;
 /// The request timeout, in milliseconds.
 const TIMEOUT_MS: u32 = 10_000;
 
-/// A set of writers, each with its own keys and their expected state.
+/// A record of the expected state of every key, maintained by a set of writers that each own a
+/// disjoint set of keys.
 pub struct Ledger {
     writers: Vec<Writer>,
     value_bytes: usize,
@@ -36,7 +37,8 @@ struct Writer {
 struct KeyState {
     /// The latest acknowledged write and the context that it returned.
     acknowledged: Option<(u64, Bytes)>,
-    /// A later write whose outcome is unknown. Once this is set, the key is not written again.
+    /// The sequence number of a write whose outcome is unknown. Once this field is set, the key is
+    /// not written again.
     indeterminate: Option<u64>,
 }
 
@@ -54,11 +56,11 @@ impl Ledger {
         Arc::clone(&self.acknowledged)
     }
 
-    /// Writes through `client` until `enough` more writes are acknowledged or every writer has
-    /// failed once. Returns the errors.
+    /// Writes through `client` until `target_count` additional writes are acknowledged or every
+    /// writer has failed once. Returns the errors.
     ///
     /// # Panics
-    /// If that takes longer than [`WAIT_TIMEOUT`].
+    /// Panics if neither happens within [`WAIT_TIMEOUT`].
     pub async fn write(&mut self, client: &Client, w: Option<u32>, enough: usize) -> Vec<Status> {
         let (count, bytes) = (&self.acknowledged, self.value_bytes);
         let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -67,7 +69,7 @@ impl Ledger {
             while count.load(Ordering::Relaxed) < until {
                 assert!(
                     Instant::now() < deadline,
-                    "timed out waiting for enough writes or a failure"
+                    "timed out before the target number of writes was acknowledged"
                 );
                 writer.write_one(client, w, bytes).await?;
                 count.fetch_add(1, Ordering::Relaxed);
@@ -142,7 +144,7 @@ impl Writer {
         let mut keys = (number..).map(|turn| format!("w{}-k{}", self.name, turn % KEYS_PER_WRITER));
         let in_doubt = |key: &String| self.keys.get(key).is_some_and(|k| k.indeterminate.is_some());
         let key =
-            keys.find(|key| !in_doubt(key)).expect("at least one key has no indeterminate write");
+            keys.find(|key| !in_doubt(key)).expect("every key of this writer has an indeterminate write");
         let known = self.keys.entry(key.clone()).or_default();
         let put = PutRequest {
             key: key.clone().into(),

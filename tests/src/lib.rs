@@ -44,11 +44,11 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The minimum interval between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `poll` returns a value, and returns that value. The interval grows with the elapsed
-/// time, because polling takes CPU time from the system under test.
+/// Calls `poll` until it returns a value, and returns that value. The polling interval grows with
+/// the elapsed time, because polling takes CPU time from the system under test.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`]. `what` describes the awaited condition in the panic message.
+/// Panics after [`WAIT_TIMEOUT`], with `description` in the message.
 pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -65,7 +65,7 @@ pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Repeats an assertion for a period, to show that something does not happen.
+/// Calls `check` repeatedly for the duration of `period`, to verify that a condition keeps holding.
 pub fn throughout(period: Duration, mut check: impl FnMut()) {
     let started = Instant::now();
     while started.elapsed() < period {
@@ -74,8 +74,8 @@ pub fn throughout(period: Duration, mut check: impl FnMut()) {
     }
 }
 
-/// Chooses between the default size of a test and the size that `.ci/release` selects with
-/// `KVD_FULL_SIZE=1`.
+/// Returns `full` if `KVD_FULL_SIZE` is set, as it is in `.ci/release`, and `default` otherwise.
+/// Tests use this function to scale their workloads.
 pub fn size<T>(default: T, full: T) -> T {
     let is_full = std::env::var_os("KVD_FULL_SIZE").is_some_and(|value| !value.is_empty());
     if is_full { full } else { default }
@@ -100,9 +100,9 @@ pub fn try_three_times<T>(what: &str, mut attempt: impl FnMut() -> Result<T, Str
     panic!("{what}: {errors:?}");
 }
 
-/// Returns random bytes from the operating system. No test depends on their values.
+/// Returns `len` random bytes from the operating system's random number generator.
 pub fn random_bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    getrandom::fill(&mut bytes).expect("the operating system's random source works");
+    getrandom::fill(&mut bytes).expect("failed to get random bytes from the operating system");
     bytes
 }

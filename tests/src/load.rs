@@ -22,20 +22,20 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use transport::{Reply, Request, Transport};
 
-/// An attempt reserves 1/N of its timeout for the response. The node then times out first, and
-/// gives a more detailed error than a client-side timeout would.
+/// The divisor that determines how much of an attempt's timeout is reserved for the response. The
+/// margin makes the node time out before the client does, which produces a more detailed error.
 const RESPONSE_MARGIN_DIVISOR: u32 = 10;
 
 /// The delay after a failed operation, which prevents a busy loop when the whole cluster is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// How long the final read of each key is retried.
+/// The maximum time to spend retrying the final read of one key.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The factor by which [`Load::set_boost`] raises the request rate.
 const BOOST_FACTOR: u32 = 4;
 
-/// The parameters of a load.
+/// The configuration of a load generator.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
     /// The seed for all random choices. It does not determine how sessions interleave.
@@ -44,7 +44,7 @@ pub struct LoadOptions {
     pub keyspace: String,
     /// Whether the keyspace is strict, with R + W > N.
     pub strict: bool,
-    /// Whether the keyspace's R is ever N/2 or less.
+    /// Whether the keyspace's read quorum is N/2 or less at any point in the run.
     pub has_minority_reads: bool,
     /// Whether the keyspace is last-write-wins.
     pub last_write_wins: bool,
@@ -57,12 +57,12 @@ pub struct LoadOptions {
     pub per_second: Option<u32>,
     /// The percentage of operations that are gets.
     pub get_percent: u8,
-    /// The percentage of writes that are deletes. A delete for which the session has no context
-    /// becomes a get.
+    /// The percentage of writes that are deletes. If the session has no context for the key, it
+    /// sends a get instead of the delete.
     pub delete_percent: u8,
     /// The percentage of puts that are sent without a context.
     pub blind_percent: u8,
-    /// The size of each value. A value is never shorter than its name.
+    /// The size of each value, in bytes. A value is extended if its unique name does not fit.
     pub value_bytes: usize,
     /// The timeout of one operation, including all attempts.
     pub deadline: Duration,
@@ -73,7 +73,7 @@ pub struct LoadOptions {
     /// The number of sessions that use plaintext HTTP. HTTP responses contain no dots, so such a
     /// history is useful for statistics but not for the checkers.
     pub http_sessions: u32,
-    /// Whether every other session sends its gets and puts as batches.
+    /// Whether odd-numbered sessions send their gets and puts through the batch API.
     pub in_batches: bool,
 }
 
@@ -165,12 +165,14 @@ impl Load {
         self.shared.recorder.len()
     }
 
-    /// Raises the request rate, or restores it. This is for phases that only accumulate operations.
+    /// Multiplies the request rate by `BOOST_FACTOR`, or restores the normal rate. Tests use the
+    /// boost to shorten phases that only need to accumulate operations.
     pub fn set_boost(&self, is_hurried: bool) {
         self.shared.is_boosted.store(is_hurried, Ordering::Relaxed);
     }
 
-    /// Returns whether more than `count` operations of each kind in the mix have succeeded.
+    /// Returns whether more than `count` gets and more than `count` puts have succeeded. If the
+    /// load includes deletes, the same applies to them.
     pub fn has_completed_of_each_kind(&self, count: usize) -> bool {
         let summary = Summary::from_history(&self.shared.recorder.history());
         let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
@@ -354,8 +356,9 @@ impl Session {
         }
     }
 
-    /// Tries nodes in turn until one succeeds. The failure is indeterminate if any attempt was. A
-    /// failed connect does not count as an attempt, because no request was sent.
+    /// Sends the request to successive nodes until one succeeds or the attempts are exhausted. The
+    /// overall failure is indeterminate if any attempt was indeterminate. A connection failure does
+    /// not count as an attempt, because no request was sent.
     async fn send_with_retries(
         &mut self,
         request: &mut Request,
@@ -443,14 +446,14 @@ impl Session {
 }
 
 impl AttemptError {
-    /// Returns whether an earlier connection was lost and the reconnect was refused.
+    /// Returns whether the attempt failed because the node refused a reconnection.
     fn is_connection_refused(&self) -> bool {
         self.reason == "Connection refused"
     }
 }
 
-/// Returns whether the node reported that nothing was stored or sent. After any other error, the
-/// write may have been applied.
+/// Returns whether the node reported the write as not applied. After any other error, the write may
+/// have been applied.
 fn is_not_applied(reported: Option<&v1::ErrorDetail>) -> bool {
     reported.is_some_and(|detail| detail.outcome() == v1::Outcome::NotApplied)
 }
@@ -496,14 +499,15 @@ fn key_name(key: usize) -> String {
     format!("k{key}")
 }
 
-/// Returns a short identifier for a context: its last eight bytes, in hex.
+/// Returns a short identifier for a causal context, consisting of its last eight bytes in
+/// hexadecimal.
 fn context_id(context: &Bytes) -> String {
     let seal = &context[context.len().saturating_sub(8)..];
     proto::format::hex(seal)
 }
 
-/// Generates the bytes of the value with this name. Half of the values are incompressible, so that
-/// the load exercises the storage paths for both large and small values.
+/// Generates a value deterministically from its name. Half of the values are incompressible, so
+/// that the load exercises the storage paths for both large and small values.
 fn make_value(name: &str, bytes: usize) -> Vec<u8> {
     let mut value = name.as_bytes().to_vec();
     let mut rng =
@@ -519,7 +523,8 @@ fn make_value(name: &str, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// Returns the name encoded in a value, or a description of the bytes if they are corrupt.
+/// Returns the name encoded in a value. If the value is corrupt, returns a description of its bytes
+/// instead.
 fn parse_value_name(value: &[u8], bytes: usize) -> String {
     let name = value.split(|byte| *byte == b'.').next().unwrap_or_default();
     match std::str::from_utf8(name) {

@@ -17,7 +17,7 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-/// The port of every node.
+/// The port on which every node listens.
 const PORT: u16 = 7400;
 
 /// The maximum number of nodes, limited by the last byte of their addresses.
@@ -72,7 +72,7 @@ impl Net {
         self.cluster_with(count, |_| {})
     }
 
-    /// Like [`Self::cluster`], but calls `prepare` on each node before its first start.
+    /// Like [`Self::start_cluster`], but calls `prepare` on each node before its first start.
     pub fn cluster_with(&self, count: usize, mut prepare: impl FnMut(&mut Node)) -> Cluster {
         assert!(count <= NODES_MAX);
         let mut position = 0;
@@ -121,7 +121,7 @@ impl Net {
     }
 }
 
-/// Moves this thread into the network namespace that a link in `/proc` refers to.
+/// Moves the current thread into the network namespace at `link`, a path under `/proc`.
 #[cfg(target_os = "linux")]
 fn enter(link: &str) -> Result<(), UnmetRequirement> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -138,7 +138,7 @@ fn enter(link: &str) -> Result<(), UnmetRequirement> {
 
 #[cfg(not(target_os = "linux"))]
 fn enter(_: &str) -> Result<(), UnmetRequirement> {
-    Err(UnmetRequirement::because("network namespaces require Linux"))
+    Err(UnmetRequirement::new("network namespaces require Linux"))
 }
 
 /// Returns the IP address of the node with the given index.
@@ -150,8 +150,8 @@ fn drop_rule(from: usize, to: usize) -> String {
     format!("ip saddr {} ip daddr {} drop", host(from), host(to))
 }
 
-/// Atomically replaces all firewall rules. The rules filter input, because a sender would notice a
-/// packet that is dropped on output.
+/// Atomically replaces all firewall rules. The rules use the input hook, because dropping a packet
+/// in the output hook would report an error to the sender.
 fn apply(rules: &[String]) {
     let mut script = "delete table inet kvd\ntable inet kvd {\n chain input {\n".to_owned();
     script += "  type filter hook input priority 0; policy accept;\n";

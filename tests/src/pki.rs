@@ -82,8 +82,8 @@ impl Ca {
         Self { issuer: Issuer::new(params, key), pem, chain_pem: String::new() }
     }
 
-    /// Creates an intermediate CA signed by this one. The certificate files that it issues include
-    /// the chain.
+    /// Creates an intermediate CA that is signed by this CA. Certificate files issued by the
+    /// intermediate CA include the certificate chain.
     pub fn intermediate(&self, leaf: &CertSpec) -> Self {
         let params = CertSpec { is_ca: true, ..leaf.clone() }.params();
         let key = KeyPair::generate().expect("failed to generate a key");

@@ -22,11 +22,11 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns the path of a workspace binary from the same build as the running test.
 ///
 /// # Panics
-/// If the binary is not built. `cargo test --workspace` builds them all.
+/// Panics if the binary has not been built. `cargo test --workspace` builds all binaries.
 pub fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to locate the test executable");
     let profile_dir =
-        test.parent().and_then(Path::parent).expect("tests are in target/PROFILE/deps");
+        test.parent().and_then(Path::parent).expect("the test executable must be in target/PROFILE/deps");
     let path = profile_dir.join(name);
     assert!(path.exists(), "{} is not built: run cargo test --workspace", path.display());
     path
@@ -40,8 +40,8 @@ pub struct Node {
     pub address: String,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The disk usage above which the node rejects puts. The default, 101, disables the check
-    /// because the test machine's disk may be nearly full.
+    /// The disk usage, in percent, above which the node rejects puts. The default of 101 disables
+    /// the check, because the test machine's disk may be nearly full.
     pub disk_full_percent: u8,
     /// The size of the database page cache, in MiB. It is small because tests run many nodes.
     pub cache_mib: u32,
@@ -49,7 +49,8 @@ pub struct Node {
     pub env: Vec<(&'static str, String)>,
     /// The executable to run instead of this build's `kvd`.
     pub program: Option<PathBuf>,
-    /// Whether the test makes the node panic or exit on purpose. Otherwise either fails the test.
+    /// Whether the test intentionally makes the node panic or exit. If false, a panic or an
+    /// unexpected exit fails the test.
     pub may_fail: bool,
     log: PathBuf,
     child: Option<Child>,
@@ -83,7 +84,7 @@ impl Node {
         self.env.retain(|(name, _)| !name.starts_with("KVD_TLS_"));
         let files = [("KVD_TLS_CA", own.ca), ("KVD_TLS_CERT", own.cert), ("KVD_TLS_KEY", own.key)];
         let path = |file: Option<PathBuf>| {
-            file.expect("the CA, certificate and key are all set").display().to_string()
+            file.expect("the CA, certificate and key paths must all be set").display().to_string()
         };
         self.env.extend(files.map(|(name, file)| (name, path(file))));
     }
@@ -158,7 +159,7 @@ impl Node {
     pub fn stop(&mut self) -> ExitStatus {
         self.record_exit();
         self.signal(Signal::TERM);
-        let mut child = self.child.take().expect("the node is running");
+        let mut child = self.child.take().expect("the node is not running");
         eventually(&format!("{} to stop", self.name), || {
             child.try_wait().expect("failed to poll the node")
         })
@@ -166,7 +167,7 @@ impl Node {
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().expect("the node is running");
+        let child = self.child.as_ref().expect("the node is not running");
         kill_process(Pid::from_child(child), signal).expect("failed to signal the node");
     }
 
@@ -183,7 +184,7 @@ impl Node {
 
     /// Returns the process ID.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node is running").id()
+        self.child.as_ref().expect("the node is not running").id()
     }
 
     /// Returns the node's complete log.
@@ -191,7 +192,8 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Describes a panic or an exit that the test did not expect, in any run of this node.
+    /// Returns a description of any panic or unexpected exit of this node, including those before a
+    /// restart.
     pub fn failure(&mut self) -> Option<String> {
         self.record_exit();
         let log = self.log();
@@ -200,8 +202,8 @@ impl Node {
         panic.or(exit).filter(|_| !self.may_fail).map(|what| format!("{}: {what}", self.name))
     }
 
-    /// Records an unexpected exit. A successful exit is not unexpected, because a node exits on its
-    /// own when it is removed from its cluster.
+    /// Records the exit status if the process has exited unexpectedly. Exit code 0 is always
+    /// accepted, because a node exits on its own when it is removed from its cluster.
     fn record_exit(&mut self) {
         let failed =
             self.exit_status().filter(|status| !status.success() && !self.is_exit_expected);
@@ -209,8 +211,8 @@ impl Node {
     }
 }
 
-/// Returns whether `log` contains the startup line, in its current wording or that of earlier
-/// releases.
+/// Returns whether `log` contains the message that a node logs when it starts listening. The
+/// wording of earlier releases is also recognized.
 pub fn reports_listening(log: &str) -> bool {
     log.contains(" listening ") || log.contains(" listens ")
 }
@@ -271,13 +273,13 @@ impl Cluster {
         Self::blank_with(count, |_| {})
     }
 
-    /// Like [`Self::blank`], but calls `prepare` on each node before its first start.
+    /// Like [`Self::start_blank`], but calls `prepare` on each node before its first start.
     pub fn blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         Self::start_blank_in(dir, ClientFiles::default(), count, prepare)
     }
 
-    /// Like [`Self::blank_with`], but enables TLS with certificates from `kvd certs dev`.
+    /// Like [`Self::start_blank_with`], but enables TLS with certificates from `kvd certs dev`.
     pub fn blank_tls_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let certs = dir.path().join("certs");
@@ -313,13 +315,13 @@ impl Cluster {
         self.dir.as_ref().expect("the directory exists until the cluster is dropped").path()
     }
 
-    /// Builds a `kvctl ARGS` command with all nodes as endpoints, starting with n1.
+    /// Builds a `kvctl` command that uses all nodes as endpoints, starting with n1.
     pub fn kvctl(&self, args: &[&str]) -> Kvctl {
         let all: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
         Kvctl::new(self.dir(), &all.join(","), args).with_tls(&self.files)
     }
 
-    /// Builds a `kvctl ARGS` command with node `position` as its only endpoint.
+    /// Builds a `kvctl` command whose only endpoint is the node at index `position`.
     pub fn kvctl_via(&self, position: usize, args: &[&str]) -> Kvctl {
         Kvctl::new(self.dir(), &self.nodes[position].address, args).with_tls(&self.files)
     }
@@ -337,19 +339,20 @@ impl Cluster {
         }
     }
 
-    /// Returns a client connected to node `position`.
+    /// Returns a client connected to the node at index `position`.
     pub fn client(&self, position: usize) -> Client {
         self.try_client(position).expect("failed to connect to the node")
     }
 
-    /// Returns a client connected to node `position`, or `None` if the connection fails.
+    /// Returns a client connected to the node at index `position`, or `None` if the connection
+    /// fails.
     pub fn try_client(&self, position: usize) -> Option<Client> {
         let address = [self.nodes[position].address.clone()];
         let dial = self.dial();
         self.block_on(Client::connect_by(&dial, &address, CLIENT_TIMEOUT)).ok()
     }
 
-    /// Waits until node `position` reports exactly these nodes as up.
+    /// Waits until the node at index `position` reports exactly the nodes in `up` as up.
     pub fn wait_until_up(&self, position: usize, up: &[&str]) {
         let mut client = None;
         eventually(&format!("n{} to report {up:?} as up", position + 1), || {
@@ -368,10 +371,11 @@ impl Cluster {
     }
 
     /// Asserts that no peer connection has fallen back to gRPC. Nodes of the same release never
-    /// need the fallback, and it would show only in the log and in CPU usage.
+    /// need the fallback. An accidental fallback would otherwise go unnoticed, because it affects
+    /// only the log and CPU usage.
     ///
     /// # Panics
-    /// If any peer connection uses gRPC.
+    /// Panics if any peer connection uses gRPC.
     pub fn assert_no_grpc_links(&self) {
         for node in &self.nodes {
             let log = node.log();
@@ -382,16 +386,17 @@ impl Cluster {
         }
     }
 
-    /// Reads node `on`'s local copy of a key in the `default` keyspace, through node `via`.
+    /// Reads the local copy of a key in the `default` keyspace from the node named `node_name`. The
+    /// request is sent through the node at index `via`.
     pub fn read_copy(&self, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
         self.read_copy_in("default", via, on, key)
     }
 
-    /// Reads node `on`'s local copy of a key in `keyspace`, through node `via`. Retries while `on`
-    /// is unreachable.
+    /// Reads the local copy of a key in `keyspace` from the node named `node_name`. The request is
+    /// sent through the node at index `via`, and is retried while the target node is unreachable.
     ///
     /// # Panics
-    /// If the request fails for any other reason.
+    /// Panics if the request fails for any other reason.
     pub fn read_copy_in(&self, keyspace: &str, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
         let (node, keyspace) = (on.into(), keyspace.into());
         let request = ReadCopyRequest { node, keyspace, key: key.to_vec().into() };
@@ -507,7 +512,7 @@ pub fn run_ok(kvctl: Kvctl) -> Vec<u8> {
 /// # Panics
 /// If the process has exited.
 pub fn memory_kib(pid: u32) -> (u64, u64) {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("failed to read the process status from /proc");
     let number = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok());
@@ -541,26 +546,27 @@ pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
     }
 }
 
-/// Gives a node a loopback IP address that no client uses, as on a real network. Without TLS, peers
-/// are distinguished from clients by address.
+/// Assigns the node its own loopback IP address, distinct from the address that clients use.
+/// Without TLS, kvd distinguishes peers from clients by their IP address.
 ///
 /// # Panics
-/// If the node's name is not `n` followed by a number.
+/// Panics if the node's name is not `n` followed by a number.
 pub fn assign_own_address(node: &mut Node) {
     let number: u8 =
-        node.name.trim_start_matches('n').parse().expect("the node name is n followed by a number");
+        node.name.trim_start_matches('n').parse().expect("the node name must be n followed by a number");
     node.address = node.address.replacen("127.0.0.1:", &format!("127.0.0.{}:", number + 1), 1);
 }
 
-/// Returns a loopback address with a port that is reserved for this process: see [`free_ports`].
+/// Reserves a port with [`reserve_ports`] and returns a loopback address with that port.
 pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_ports(1))
 }
 
-/// Reserves consecutive ports for as long as this process runs, and returns the first.
+/// Reserves `count` consecutive ports for the lifetime of this process, and returns the first port.
 ///
-/// The ports are below the ephemeral range, and each is marked by a UDP socket with the same number.
-/// A killed node therefore finds its port free again, however many other tests are running.
+/// The ports are below the ephemeral range. Each reservation is held by a UDP socket that is bound
+/// to the same port number. Concurrent tests therefore cannot take a node's TCP port while the node
+/// is down.
 pub fn free_ports(count: u16) -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let reserve = |port: u16| {

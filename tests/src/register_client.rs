@@ -11,10 +11,11 @@ use proto::v1::{DeleteRequest, ErrorCode, GetRequest, OnlyIf, Outcome, PutReques
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Sends random operations through random nodes, without retries, and returns them by key index.
+/// Sends random operations through random nodes, without retries. Returns each operation together
+/// with the index of its key.
 ///
 /// # Panics
-/// If a read returns a value that these clients cannot have written.
+/// Panics if a read returns a value that no test client could have written.
 pub async fn run_client(
     (client_id, keys): (u64, usize),
     (dial, nodes): (Dial, Vec<String>),
@@ -50,7 +51,7 @@ pub async fn run_client(
             let state = reply
                 .siblings
                 .first()
-                .map(|it| text(&it.value).parse().expect("the value is a number"));
+                .map(|it| text(&it.value).parse().expect("the stored value is not a number"));
             seen[key] = state.map(|state| (state, reply.context));
             steps.push((
                 key,

@@ -1,9 +1,9 @@
-//! Test prerequisites beyond Rust, a C compiler and a shell.
+//! Test prerequisites other than Rust, a C compiler and a shell.
 //!
-//! A test declares its requirements with `#[test(needs(...))]`. The runner probes them in every run
-//! and reports the test as ignored if one is not met. If `CI` is set, a missing tool that `.ci/run`
-//! installs fails the test instead. An operation denied by the kernel or a sandbox is never a
-//! failure.
+//! A test declares its requirements with `#[test(needs(...))]`. The runner probes them in every
+//! run, and reports the test as ignored if one is not met. If `CI` is set and the missing tool is
+//! one that `.ci/run` installs, the test fails instead. A permission denied by the kernel or a
+//! sandbox never fails a test.
 
 use crate::faults::{Mount, SyscallFault};
 use std::collections::BTreeMap;
@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// A condition on the machine or the environment.
+/// A prerequisite that the machine or the environment must meet for a test to run.
 #[derive(Clone, Copy)]
 pub struct Requirement {
-    /// Completes the sentence "the test needs ...".
+    /// A noun phrase that describes the requirement, such as "a tmpfs mount".
     pub name: &'static str,
-    /// Checks the condition.
+    /// The function that checks whether the requirement is met.
     pub probe: fn() -> Result<(), UnmetRequirement>,
 }
 
@@ -24,69 +24,69 @@ pub struct Requirement {
 #[derive(Clone, Debug)]
 pub struct UnmetRequirement {
     reason: String,
-    /// The variable by which `.ci/run` reports that it could not install the tool. `None` if CI
-    /// does not have to meet the requirement.
+    /// The environment variable that `.ci/run` sets if it could not install the tool. `None` if the
+    /// requirement is optional in CI.
     ci_waiver: Option<&'static str>,
 }
 
 impl UnmetRequirement {
-    /// Creates a reason that skips the test even in CI, such as a denied operation or a missing
-    /// optional input.
+    /// Creates an unmet requirement that skips the test even in CI, for example because a
+    /// permission was denied or an optional input is missing.
     pub fn new(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), ci_waiver: None }
     }
 }
 
-/// A private network in which links can be cut: see [`crate::net`].
+/// Requires a private network namespace for injecting network faults. See [`crate::net`].
 pub const NETWORK: Requirement =
     Requirement { name: "a network namespace", probe: crate::net::probe };
 
-/// Permission to mount a tmpfs: see [`Mount::tmpfs`].
+/// Requires permission to mount a tmpfs. See [`Mount::tmpfs`].
 pub const TMPFS: Requirement =
     Requirement { name: "a tmpfs mount", probe: || Mount::try_tmpfs(1).map(drop) };
 
-/// Permission to mount a loop device: see [`Mount::disk`].
+/// Requires permission to mount a loop device. See [`Mount::disk`].
 pub const LOOP_DEVICE: Requirement =
     Requirement { name: "a loop device", probe: || Mount::try_disk(16).map(drop) };
 
-/// System call fault injection with strace: see [`SyscallFault`].
+/// Requires strace, for injecting system call faults. See [`SyscallFault`].
 pub const STRACE: Requirement =
     Requirement { name: "system call injection", probe: SyscallFault::probe };
 
-/// Support for `LD_PRELOAD`: see [`crate::faults::Shim`].
+/// Requires support for `LD_PRELOAD`. See [`crate::faults::Shim`].
 pub const PRELOAD: Requirement = Requirement {
     name: "a preloaded library",
     probe: || require_linux().and_then(|()| require_tools(&["cc"])),
 };
 
-/// Process statistics in `/proc`.
+/// Requires process statistics in `/proc`.
 pub const PROCFS: Requirement = Requirement { name: "/proc", probe: require_linux };
 
-/// The `curl` program.
+/// Requires the `curl` program.
 pub const CURL: Requirement =
     Requirement { name: "an HTTP client", probe: || require_tools(&["curl"]) };
 
-/// The `script` program.
+/// Requires the `script` program.
 pub const SCRIPT: Requirement =
     Requirement { name: "a pseudo-terminal", probe: || require_tools(&["script"]) };
 
-/// The `tmux` program.
+/// Requires the `tmux` program.
 pub const TMUX: Requirement =
     Requirement { name: "a terminal emulator", probe: || require_tools(&["tmux"]) };
 
-/// The `taskset` program.
+/// Requires the `taskset` program.
 pub const TASKSET: Requirement =
     Requirement { name: "CPU pinning", probe: || require_tools(&["taskset"]) };
 
-/// The interpreter that [`python`] returns.
+/// Requires a Python interpreter. See [`python_interpreter`].
 pub const PYTHON: Requirement =
     Requirement { name: "Python", probe: || require_python_modules("json") };
 
-/// [`PYTHON`] with the packages `grpcio` and `grpcio-tools`.
+/// Requires [`PYTHON`] with the packages `grpcio` and `grpcio-tools`.
 pub const PYTHON_GRPC: Requirement =
     Requirement { name: "Python with gRPC", probe: || require_python_modules("grpc, grpc_tools") };
 
-/// The `kvd` of an earlier release: see [`old_release`].
+/// Requires the `kvd` binary of an earlier release. See [`old_release_path`].
 pub const OLD_RELEASE: Requirement = Requirement {
     name: "an earlier release",
     probe: || {
@@ -98,11 +98,11 @@ pub const OLD_RELEASE: Requirement = Requirement {
 static DECLARED: OnceLock<&[Requirement]> = OnceLock::new();
 
 impl Requirement {
-    /// Guards code that depends on this requirement, so that a missing declaration fails on every
-    /// machine and not only on those that lack the tool.
+    /// Asserts that the running test has declared this requirement. A missing declaration then
+    /// fails on every machine, and not only on machines that lack the tool.
     ///
     /// # Panics
-    /// If the running test has not declared it.
+    /// Panics if the requirement has not been declared.
     #[track_caller]
     pub fn assert_declared(&self) {
         let declared = DECLARED.get().copied().unwrap_or_default();
@@ -112,10 +112,11 @@ impl Requirement {
 }
 
 pub(crate) fn declare(needs: &'static [Requirement]) {
-    assert!(DECLARED.set(needs).is_ok(), "a process runs one test");
+    assert!(DECLARED.set(needs).is_ok(), "requirements were already declared: each process must run only one test");
 }
 
-/// Describes the first unmet requirement. Returns it as an error if CI has to meet it.
+/// Returns a description of the first unmet requirement, or `None` if all are met. The description
+/// is returned as an error if the requirement is mandatory in CI.
 pub(crate) fn reason_to_skip(needs: &[Requirement]) -> Result<Option<String>, String> {
     static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
         Mutex::new(BTreeMap::new());
@@ -132,10 +133,10 @@ pub(crate) fn reason_to_skip(needs: &[Requirement]) -> Result<Option<String>, St
     Ok(None)
 }
 
-/// Checks for programs that `.ci/run` installs.
+/// Checks that the given programs, which are mandatory in CI, are installed.
 ///
 /// # Errors
-/// If one is missing.
+/// Returns an error if a program is missing.
 pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
     let ci_waiver = Some("KVD_CI_NO_REAL_FAULTS");
     names
@@ -144,20 +145,21 @@ pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
         .map_err(|it| UnmetRequirement { ci_waiver, ..it })
 }
 
-/// Checks for a program that CI does not have to provide.
+/// Checks that a program, which is optional in CI, is installed.
 ///
 /// # Errors
-/// If it is missing.
+/// Returns an error if the program is missing.
 pub fn optional_tool(name: &str) -> Result<(), UnmetRequirement> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_found = std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     is_found.then_some(()).ok_or_else(|| UnmetRequirement::new(format!("{name} is not installed")))
 }
 
-/// Checks for root privileges. Call it before looking for tools that are only in root's `PATH`.
+/// Checks that the process runs as root. Call this function before checking for tools that are only
+/// in root's `PATH`.
 ///
 /// # Errors
-/// If the process runs as another user.
+/// Returns an error if the process runs as another user.
 pub fn require_root() -> Result<(), UnmetRequirement> {
     let is_root = rustix::process::geteuid().is_root();
     is_root.then_some(()).ok_or_else(|| UnmetRequirement::new("not running as root"))
@@ -180,7 +182,7 @@ pub fn old_release() -> PathBuf {
 pub(crate) fn require_linux() -> Result<(), UnmetRequirement> {
     cfg!(target_os = "linux")
         .then_some(())
-        .ok_or_else(|| UnmetRequirement::new("this is not Linux"))
+        .ok_or_else(|| UnmetRequirement::new("the operating system is not Linux"))
 }
 
 fn require_python_modules(modules: &str) -> Result<(), UnmetRequirement> {

@@ -39,7 +39,7 @@ impl Rng {
 /// If `KVD_SEED` is not a number.
 pub fn test_seed() -> u64 {
     let seed = match std::env::var("KVD_SEED") {
-        Ok(given) => given.parse().expect("KVD_SEED is a number"),
+        Ok(given) => given.parse().expect("KVD_SEED must be an unsigned integer"),
         // Keep the seed short, because it is part of every value's name.
         Err(_) => random_bytes(3).iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte)),
     };

@@ -1,9 +1,9 @@
-//! Runs a cluster under load in a sloppy and a strict keyspace while a test injects faults or
-//! changes the topology.
+//! Runs load against a sloppy and a strict keyspace while a test injects faults or changes the
+//! topology.
 //!
-//! Afterwards the cluster must converge without the help of reads: no pending hints, identical
-//! replicas and nothing left to repair. Every acknowledged value must then be present, and no
-//! deleted value may reappear.
+//! Afterwards, the cluster must converge without read repair: no hints may be pending, all replicas
+//! must be identical, and anti-entropy must find nothing to repair. Every acknowledged value must
+//! then be present, and no deleted value may reappear.
 
 use crate::check;
 use crate::eventually;
@@ -17,18 +17,20 @@ use proto::v1::{
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The default N, R and W of both keyspaces.
+/// The default N, R and W of the sloppy and the strict keyspace.
 const QUORUM: (u32, u32, u32) = (3, 2, 2);
 
-/// The client timeout, including both attempts. It is long enough that a machine stall of a second
-/// or two does not count as a failed request.
+/// The client timeout for one operation, including its retry. It is long enough that a machine
+/// stall of one or two seconds does not cause a failed request.
 const DEADLINE: Duration = Duration::from_secs(8);
 
-/// A short anti-entropy interval and tombstone grace period, so that tests do not wait for minutes.
-/// No request stays in flight for longer than the grace period.
+/// Environment variables that shorten the anti-entropy interval and the tombstone grace period, so
+/// that tests converge in seconds. The grace period still exceeds the time that any request stays
+/// in flight.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
-/// A history is checked once more than this many operations of each kind have succeeded.
+/// The number of successful gets, puts and deletes that a history must each exceed before it is
+/// checked.
 const OPERATIONS_OF_EACH_KIND: usize = 20;
 
 /// A cluster together with its load generators.
@@ -109,7 +111,8 @@ impl Scenario {
         scenario
     }
 
-    /// Registers a key that the test writes to the sloppy keyspace in addition to the load's keys.
+    /// Registers a key that the test itself writes to the sloppy keyspace, so that the final record
+    /// count includes it.
     pub fn add_extra_key(&mut self, key: &str) {
         self.extra_keys.push(key.to_owned());
     }
@@ -123,8 +126,8 @@ impl Scenario {
         eventually("the load to make progress", || done().then_some(()));
     }
 
-    /// Like [`Self::run_operations`] at a higher request rate, for a phase in which nothing else
-    /// happens.
+    /// Like [`Self::run_operations`], but temporarily raises the request rate. Use it for phases
+    /// without faults or topology changes.
     pub fn run_operations_fast(&self, more: usize) {
         self.loads.iter().for_each(|load| load.set_boost(true));
         self.run_operations(more);
@@ -169,8 +172,8 @@ impl Scenario {
         report
     }
 
-    /// Waits until no node has hints or lost data, and every pair has completed two full
-    /// anti-entropy rounds with nothing to repair.
+    /// Waits until no node has pending hints or is recovering from data loss, and every pair of
+    /// nodes has completed two full anti-entropy rounds without repairing anything.
     fn wait_for_convergence(&self, client: &Client) {
         wait_until_no_hints(&self.cluster);
         eventually("every node to count toward read quorums", || {
@@ -225,8 +228,8 @@ impl Scenario {
         pairs.collect()
     }
 
-    /// Waits until all primary replicas of each key are identical and no node stores any other
-    /// record.
+    /// Waits until the primary replicas of every key are identical, and no node stores a record for
+    /// which it is not a primary replica.
     fn wait_for_equal_replicas(&self, client: &Client) {
         let mut last = String::new();
         eventually("the total record count to match the primary replicas", || {
@@ -243,8 +246,8 @@ impl Scenario {
         });
     }
 
-    /// Returns the total number of copies on the primary replicas of all keys, once each key's
-    /// copies agree.
+    /// Waits until the primary replicas of every key agree, and returns the total number of copies
+    /// that they store.
     fn count_primary_copies(&self, client: &Client) -> u64 {
         let mut held = 0;
         for load in &self.loads {
@@ -304,8 +307,8 @@ pub fn configure_fast_repair(node: &mut Node) {
     node.env.extend(SETTINGS.map(|(name, value)| (name, value.to_owned())));
 }
 
-/// Waits until no node has pending hints. Until then, even a read of all replicas in a sloppy
-/// keyspace can miss writes.
+/// Waits until no node has pending hints. While hints are pending, even a read of all replicas in a
+/// sloppy keyspace can miss writes.
 pub fn wait_until_no_hints(cluster: &Cluster) {
     let client = cluster.client(0);
     eventually("all hints to be delivered", || {

@@ -1,5 +1,6 @@
-//! Abusive traffic for a test cluster: noise, corrupted and truncated requests, floods, and clients
-//! that never read. All of it is seeded, bounded and sent over loopback.
+//! Generates abusive traffic for a test cluster: random bytes, corrupted and truncated requests,
+//! floods, and clients that never read responses. The traffic is seeded, bounded and sent only over
+//! loopback.
 
 use crate::process::{Cluster, run_ok};
 use crate::rng::Rng;
@@ -11,16 +12,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A kind of abusive traffic, which an attacker repeats on one connection after another.
+/// A kind of abusive traffic. Each attacker thread sends one kind repeatedly, using a new
+/// connection each time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attack {
     /// Sends random bytes.
     Noise,
     /// Sends an HTTP/2 preface followed by random frames.
     Frames,
-    /// Replays a recorded request with some bytes changed.
+    /// Replays a recorded request with random bytes corrupted.
     Mutated,
-    /// Replays a recorded request that is cut off at a random offset.
+    /// Replays a recorded request that is truncated at a random offset.
     Truncated,
     /// Sends frames and messages that declare the maximum possible length.
     Giant,
@@ -62,10 +64,10 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
-/// How long an attacker holds a connection that the node does not close.
+/// The maximum time for which an attacker keeps a connection open if the node does not close it.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
-/// How long a slow reader holds its connection.
+/// The maximum time for which a slow reader keeps its connection open.
 const SLOW_HOLD_MAX: Duration = Duration::from_secs(12);
 
 /// Encodes one HTTP/2 frame.
@@ -81,10 +83,11 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 type Recording = Arc<Mutex<Vec<u8>>>;
 
 /// Records plaintext client traffic to the cluster's first node, with one recording per connection.
-/// Returns small requests for tampering, and requests for large values for slow readers.
+/// Returns two lists of recordings: requests for small values, which attackers corrupt, and gets of
+/// large values, which slow readers replay.
 ///
 /// # Panics
-/// If a request fails.
+/// Panics if a request fails.
 pub fn record_traffic(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let large = vec![7; 1024 * 1024];
     for number in 0..LARGE_VALUE_COUNT {
@@ -97,7 +100,7 @@ pub fn record_traffic(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     (small, large)
 }
 
-/// Sends `small` puts and gets of small values, and `large` gets of large values.
+/// Sends `small` put/get pairs with small values, followed by `large` gets of large values.
 fn send_requests(cluster: &Cluster, address: &str, small: usize, large: usize) {
     let address = [address.to_owned()];
     let client = cluster
@@ -120,14 +123,14 @@ fn send_requests(cluster: &Cluster, address: &str, small: usize, large: usize) {
     });
 }
 
-/// Runs `talk` against a proxy for `address`, and returns the bytes that clients sent on each
-/// connection.
+/// Starts a recording proxy for `address` and calls `run_client` with the proxy's address. Returns
+/// the bytes that clients sent on each connection.
 ///
 /// # Panics
-/// If the proxy cannot listen on the loopback interface.
+/// Panics if the proxy cannot listen on the loopback interface.
 fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the proxy");
-    let proxy = listener.local_addr().expect("the listener is bound").to_string();
+    let proxy = listener.local_addr().expect("failed to get the proxy's address").to_string();
     let recorded: Arc<Mutex<Vec<Recording>>> = Arc::default();
     let (to, all) = (address.to_owned(), Arc::clone(&recorded));
     std::thread::spawn(move || {
@@ -171,8 +174,9 @@ pub struct Siege {
 }
 
 impl Siege {
-    /// Starts one attacker for each of `attacks`, which connects to random `addresses`. `recorded`
-    /// holds the requests to tamper with, and `large` the requests for large values.
+    /// Starts one attacker thread for each entry in `attacks`. Each connection goes to a node
+    /// chosen at random from `addresses`. `recorded` contains the requests to corrupt, and `large`
+    /// contains the gets of large values.
     pub fn start(
         attacks: &[Attack],
         addresses: Vec<String>,
@@ -325,10 +329,11 @@ fn attack_once(
     Ok(())
 }
 
-/// Replays all requests in the recordings, with the flow control window opened wide.
+/// Replays all recorded requests, after enlarging the HTTP/2 connection's flow-control window to
+/// about 1 GiB.
 ///
 /// # Errors
-/// If the node closes the connection before all requests are sent.
+/// Returns an error if the node closes the connection before all requests are sent.
 pub fn replay_requests(stream: &mut TcpStream, recorded: &[Vec<u8>]) -> io::Result<()> {
     stream.write_all(PREFACE)?;
     stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;

@@ -11,10 +11,10 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Reads a file relative to the workspace root.
+/// Reads a file, given its path relative to the workspace root.
 ///
 /// # Panics
-/// If the file cannot be read. All functions in this module fail the test in that case.
+/// Panics if the file cannot be read, as do the other functions in this module.
 pub fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
@@ -30,15 +30,15 @@ pub fn sources_under(folder: &str) -> Vec<(String, String)> {
     paths.map(|path| (path.clone(), read(&path))).collect()
 }
 
-/// Returns the paths, relative to the workspace root, of the files under `folder` with the
-/// extension `ending`. Skips hidden files and build output.
+/// Lists the files under `folder` that have the given extension, as paths relative to the workspace
+/// root. Skips hidden files and build output.
 pub fn files(folder: &str, ending: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(root().join(&folder)).expect("failed to read the directory") {
             let entry = entry.expect("failed to read a directory entry");
-            let name = entry.file_name().into_string().expect("file names are UTF-8");
+            let name = entry.file_name().into_string().expect("the file name is not valid UTF-8");
             let path = match folder.as_str() {
                 "" => name.clone(),
                 folder => format!("{folder}/{name}"),
@@ -57,8 +57,9 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
     found
 }
 
-/// Returns the numbered lines of a source file, without comments and `#[cfg(test)]` items. Relies
-/// on rustfmt ending such an item with an unindented `}` or `;` line.
+/// Returns the lines of a source file with their line numbers, excluding comments and
+/// `#[cfg(test)]` items. Assumes rustfmt formatting, in which such an item ends with an unindented
+/// line that starts with `}` or ends with `;`.
 pub fn production_lines(text: &str) -> Vec<(usize, &str)> {
     let mut lines = text.lines().enumerate();
     let mut kept = Vec::new();

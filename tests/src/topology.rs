@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 /// The time limit for an operation on a small test cluster.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// A per-node transfer rate, in bytes per second, at which a few hundred small values take several
-/// seconds.
+/// A per-node transfer rate, in bytes per second. It is low enough that transferring a few hundred
+/// small values takes several seconds.
 pub const SLOW_TRANSFER_RATE: u64 = 32 * 1024;
 
 /// Returns a change that adds a node.
@@ -104,7 +104,7 @@ pub fn plan(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Plan {
     try_plan(cluster, client, changes).expect("failed to create the plan")
 }
 
-/// Like [`plan`], but returns the error instead of panicking.
+/// Like [`request_plan`], but returns the error instead of panicking.
 pub fn try_plan(
     cluster: &Cluster,
     client: &Client,
@@ -114,7 +114,7 @@ pub fn try_plan(
     cluster.block_on(async { client.admin().make_plan(request).await }).map(|it| it.into_inner())
 }
 
-/// Applies a plan.
+/// Applies a plan, and returns the resulting operation or the node's error.
 pub fn try_apply(
     cluster: &Cluster,
     client: &Client,
@@ -142,7 +142,7 @@ pub fn try_apply_as(
     cluster.block_on(async { client.admin().apply_plan(request).await }).map(|it| it.into_inner())
 }
 
-/// Makes a plan of these changes and applies it.
+/// Creates a plan for the given changes and applies it.
 pub fn apply_changes(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
     let plan = plan(cluster, client, changes);
     try_apply(cluster, client, &plan, &[]).expect("failed to apply the plan")
@@ -175,7 +175,7 @@ pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
 /// Waits until an operation has finished and the previous layout is no longer active.
 ///
 /// # Panics
-/// On timeout, with the last status of the operation.
+/// Panics on timeout. The message includes the last status of the operation.
 pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
     let until = Instant::now() + OPERATION_TIMEOUT;
     loop {
@@ -184,7 +184,7 @@ pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
             && matches!(op.state(), OpState::Done | OpState::Cancelled)
             && op.ended_at_ms > 0
         {
-            return last.expect("checked above");
+            return last.expect("the operation status is present because it was just matched");
         }
         assert!(Instant::now() < until, "timed out waiting for the operation: {last:#?}");
         std::thread::sleep(Duration::from_millis(100)); // poll interval
@@ -200,7 +200,7 @@ pub fn wait_until_percent(cluster: &Cluster, client: &Client, id: &str, percent:
     });
 }
 
-/// Returns the newest layout that a node knows.
+/// Fetches the latest layout from the node that `client` is connected to.
 pub fn layout(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
     let reply = cluster.block_on(async { client.admin().get_layout(GetLayoutRequest {}).await });
     reply.ok().map(|layout| layout.into_inner())
@@ -258,7 +258,8 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Removes a node from the list after it has left the cluster and exited.
+    /// Removes a node from [`Cluster::nodes`] and returns it. Call this method after the node has
+    /// left the cluster and exited.
     pub fn take_node(&mut self, name: &str) -> Node {
         let at =
             self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
@@ -279,8 +280,8 @@ pub fn assert_no_failed_requests(report: &ScenarioReport) {
     }
 }
 
-/// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes
-/// several seconds.
+/// Starts a scenario in which rebalancing takes several seconds, by loading more data and
+/// throttling transfers.
 pub fn start_throttled_scenario(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
     let cluster = Cluster::start_with(nodes, configure_fast_repair);
     let scenario = Scenario::with_quorum(cluster, quorum, |options| LoadOptions {
@@ -307,7 +308,7 @@ pub fn wait_until_all_up(cluster: &Cluster) {
     (0..cluster.nodes.len()).for_each(|via| cluster.wait_until_up(via, &names));
 }
 
-/// Waits until every node uses the highest protocol level that any member announces.
+/// Waits until every node has activated the highest protocol level that any member advertises.
 pub fn wait_until_level_active(cluster: &Cluster) {
     for client in (0..cluster.nodes.len()).map(|via| cluster.client(via)) {
         eventually("the protocol level to be activated", || {
@@ -398,12 +399,12 @@ pub fn get(
     Ok(reply.siblings.into_iter().map(|it| it.value.to_vec()).collect())
 }
 
-/// Returns the name of the `i`th test key.
+/// Returns the name of the test key with index `i`.
 pub fn key(i: usize) -> String {
     format!("key-{i}")
 }
 
-/// Writes `count` keys sequentially. Each value ends with its key's number.
+/// Writes `count` keys sequentially. Each key's value is `value` followed by the key's index.
 pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize, value: &str) {
     for i in 0..count {
         let value = format!("{value}-{i}").into_bytes();
@@ -411,8 +412,8 @@ pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize,
     }
 }
 
-/// Asserts that every key written by [`put_all`] has exactly its one value at this R, rotating
-/// through the nodes.
+/// Asserts that every key written by [`put_all`] has exactly the expected value when read with
+/// quorum `r`. The reads are distributed round-robin across the nodes.
 pub fn assert_all_present(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
     for i in 0..count {
         let client = cluster.client(i % cluster.nodes.len());
@@ -437,7 +438,7 @@ pub fn assert_exit_code(output: &Output, code: i32) {
     assert_eq!(output.status.code(), Some(code), "{}", printed());
 }
 
-/// Returns the number of records, including hints, that each member reports, by node name.
+/// Fetches each member's record count, including hints, keyed by node name.
 pub fn record_counts(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
     let request = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;

@@ -1,7 +1,7 @@
 //! The system tests, which run real `kvd`, `kvctl` and `kvtop` processes.
 //!
-//! They share one binary so that they are linked once and can all overlap: Cargo runs test binaries
-//! one after another.
+//! All system tests share one binary, so that they are linked only once and can run concurrently.
+//! Cargo would run separate test binaries sequentially.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 // Replaces the built-in `#[test]` attribute in every module.

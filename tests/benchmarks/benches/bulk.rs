@@ -1,12 +1,13 @@
 //! Measures load, dump and backup throughput, and compares batch requests with single requests, at
-//! N=3 R=2 W=2 with small values. The first part uses three nodes, each a replica of every key. The
-//! second uses seven, where the coordinator is a replica of fewer than half of the keys.
+//! N=3 R=2 W=2 with small values. The first part uses three nodes, so every node is a replica of
+//! every key. The second part uses seven nodes, so the coordinator is a replica of fewer than half
+//! of the keys.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench bulk`
 //!
 //! `KVD_BENCH_ROWS` sets the number of rows (default 50,000). To measure an earlier release, copy
-//! this benchmark into the `deps` directory next to its binaries. `bulk load` skips the features
-//! that such a release may lack, and `bulk many-nodes` runs only the second part.
+//! this benchmark into the `deps` directory next to that release's binaries. `bulk load` skips the
+//! features that an earlier release may lack, and `bulk many-nodes` runs only the second part.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -19,12 +20,12 @@ use proto::v1::{GetManyRequest, GetRequest, PutManyRequest, PutRequest, get_outc
 use std::time::{Duration, Instant};
 use tests::process::{Cluster, run_ok};
 
-/// The number of concurrent single requests.
+/// The number of concurrent single-key requests.
 const SINGLE_CONCURRENCY: usize = 64;
 const BATCH_SIZE: usize = 256;
 const BATCH_CONCURRENCY: usize = 4;
 
-/// The size of the second cluster, which is larger than the replication factor.
+/// The number of nodes in the second part of the benchmark. It exceeds the replication factor.
 const MANY_NODES: usize = 7;
 
 struct Bench {

@@ -28,8 +28,8 @@ enum Op {
     Get,
 }
 
-/// The operation to measure, and whether to send it over HTTP/1.1 keep-alive connections instead of
-/// gRPC.
+/// A benchmark workload: the operation to measure, and whether it is sent over HTTP/1.1 keep-alive
+/// connections or gRPC.
 #[derive(Clone, Copy)]
 struct Workload {
     op: Op,
@@ -118,7 +118,8 @@ fn main() {
     }
 }
 
-/// Measures and prints one table row. Returns the number of keys written so far.
+/// Runs one workload at the given concurrency and prints its table row. Returns the number of keys
+/// written so far.
 fn measure(
     cluster: &Cluster,
     clients: &[Client],

@@ -53,7 +53,7 @@ fn layout(nodes: u128) -> Layout {
     Layout::genesis("bench", (1..=nodes).map(member).collect(), keyspace).unwrap()
 }
 
-/// Returns an object with `siblings` values of 1 KiB, each from a different coordinator.
+/// Builds an object with `siblings` values of 1 KiB, each written by a different coordinator.
 fn object(siblings: u64) -> Object {
     let mut all = Object::default();
     for i in 1..=siblings {
@@ -160,8 +160,8 @@ fn context_open(bencher: Bencher<'_, '_>) {
     bencher.bench_local(|| sealer.open(black_box(&key), &context).unwrap());
 }
 
-/// Measures the digest that a put adds to its Merkle leaf. A put computes one for the old record
-/// and one for the new.
+/// Measures the computation of an object's Merkle digest. Each put computes two digests: one for
+/// the old record and one for the new record.
 #[divan::bench(args = [1, 3])]
 fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
     let object = object(siblings);
@@ -169,8 +169,9 @@ fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
         .bench(|| Digest::from_object(black_box(b"user:0000000000000000000"), black_box(&object)));
 }
 
-/// Measures the CPU part of an anti-entropy round: descending from the shared partitions to the
-/// leaves of two replicas with a million keys, of which `differing` differ.
+/// Measures the CPU cost of an anti-entropy round between two replicas with a million keys, of
+/// which `divergent_keys` diverge. The round descends the Merkle tree from the shared partitions to
+/// the leaves.
 #[divan::bench(args = [0, 10, 10_000])]
 fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, differing: u32) {
     const KEYS: u32 = 1_000_000;

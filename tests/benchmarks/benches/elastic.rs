@@ -57,15 +57,14 @@ fn main() {
 
 // === adding a node ===
 
-/// The size of the values that are transferred.
+/// The size, in bytes, of the values that are transferred to the new node.
 const MOVED_BYTES: usize = 16 * 1024;
 
-/// The size of the values that clients write during the transfer.
+/// The size, in bytes, of the values that clients write during the transfer.
 const PUT_BYTES: usize = 1024;
 const KEYS_PER_CLIENT: usize = 500;
 
-/// The warm-up period before any measurement. `WINDOW` is the measurement period before and after
-/// the change.
+/// The warm-up period before the first measurement.
 const WARM_UP: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(20);
 
@@ -183,7 +182,7 @@ fn grow_with_throttle(throttle_mib: Option<u64>) {
     print_failures(&requests);
 }
 
-/// A point in time, and the CPU time used up to it.
+/// A timestamp, and the cumulative CPU time at that instant.
 struct CpuSample {
     at: Instant,
     nodes_us: u64,
@@ -210,8 +209,8 @@ impl CpuSample {
 
 /// The timeline and size of a completed transfer.
 struct TransferResult {
-    /// The time at which all copies were transferred. `settled` is when the old layout became
-    /// inactive.
+    /// The sample taken when all copies had been transferred. The `settled` sample is taken later,
+    /// when the old layout becomes inactive.
     copied: CpuSample,
     settled: CpuSample,
     copies: u64,
@@ -244,7 +243,8 @@ fn wait_for_transfer(
     }
 }
 
-/// Returns a node's own view of itself, which is fresher than its peers' views.
+/// Fetches a node's status and statistics from the node itself, because its peers' information may
+/// be stale.
 fn own_view(cluster: &Cluster, position: usize) -> (NodeView, NodeStats) {
     let client = cluster.client(position);
     let ask = GetClusterRequest::default();
@@ -265,7 +265,8 @@ enum Kind {
 
 struct RequestSample {
     kind: Kind,
-    /// The scheduled start time. Time spent waiting for the previous request counts as latency.
+    /// The scheduled start time of the request. Any delay caused by the previous request counts
+    /// toward this request's latency.
     due: Instant,
     took: Duration,
     failed: Option<String>,
@@ -279,8 +280,8 @@ struct Load {
     sleeper: std::thread::JoinHandle<Vec<WakeupDelay>>,
 }
 
-/// The due time and wake-up delay of an idle thread, which show the latency that the machine itself
-/// adds.
+/// The scheduled wake-up time of an idle thread, and how late it woke up. This measures the
+/// scheduling latency of the machine itself.
 type WakeupDelay = (Instant, Duration);
 
 fn measure_wakeup_delays(stop: &AtomicBool) -> Vec<WakeupDelay> {
@@ -300,7 +301,7 @@ fn max_delay_ms(late: &[WakeupDelay], from: &CpuSample, to: &CpuSample) -> f64 {
 }
 
 impl Load {
-    /// Returns the request rate per second and the number of clients.
+    /// Reads the request rate, per second, and the number of clients from the environment.
     fn size() -> (u32, u32) {
         let number = |name, or| number_from_env(name, or).max(1) as u32;
         (number("KVD_BENCH_RATE", 500), number("KVD_BENCH_CLIENTS", 8))
@@ -493,11 +494,11 @@ const SMALL_BYTES: usize = 128;
 /// The strategy by which a client chooses a node for each request.
 #[derive(Clone, Copy)]
 enum Routing {
-    /// The first reachable node of a shared endpoint list, as `proto::client` and kvctl choose it.
+    /// Uses the first reachable node in a shared endpoint list, as `proto::client` and kvctl do.
     First,
-    /// Round robin, as behind a load balancer that ignores weights.
+    /// Uses round robin, like a load balancer that ignores weights.
     RoundRobin,
-    /// The key's first replica according to the layout.
+    /// Uses the key's first replica in the layout.
     Replica,
 }
 
@@ -604,16 +605,15 @@ fn measure_weights(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     );
 }
 
-/// Per-node counts of involvement in requests, by node index.
+/// Request counts for each node, indexed by node position.
 struct NodeCounts {
-    /// The client requests that each node received, according to its own counters, which kvtop
-    /// shows.
+    /// The number of client requests that each node received, taken from the node's own counters.
+    /// kvtop displays the same counters.
     received: Vec<u64>,
-    /// The puts that each node coordinated. A get is always coordinated by the node that receives
-    /// it.
+    /// The number of puts that each node coordinated. Gets are omitted, because the receiving node
+    /// always coordinates them.
     coordinated: Vec<u64>,
-    /// The replica reads that each node served for gets. `writes` counts its replica writes for
-    /// puts.
+    /// The number of replica reads that each node served for gets.
     reads: Vec<u64>,
     writes: Vec<u64>,
 }
@@ -709,7 +709,8 @@ async fn send(client: &Client, kind: Kind, key: Bytes) -> (String, Vec<ReplicaAn
     }
 }
 
-/// Returns a key's first replica: the partition's replica list, rotated by the token.
+/// Returns a key's first replica. The replica order is the partition's replica list, rotated by an
+/// offset derived from the key's token.
 fn first_replica<'a>(layout: &'a LayoutView, key: &[u8]) -> &'a str {
     let token = Token::of(key);
     let table = layout.tables.iter().find(|table| table.n == 3).unwrap();

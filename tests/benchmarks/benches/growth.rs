@@ -40,15 +40,15 @@ enum Op {
     Put,
     /// A put of an existing key, with the context of its previous value.
     Overwrite,
-    /// A get of a random key among the given number of first keys.
+    /// A get of a random key whose index is below the given bound.
     Get(u64),
 }
 
 /// The number of existing keys, and the latest context of each.
 struct Keys {
     count: AtomicU64,
-    /// The next RNG seed. Every client in every round gets its own, or a round would read the keys
-    /// that the previous one left in the caches.
+    /// The next RNG seed. Each client gets a new seed in every round. Otherwise, a round would read
+    /// the same keys as the previous round and find them cached.
     seeds: AtomicU64,
     contexts: Vec<std::sync::Mutex<Bytes>>,
 }
@@ -59,7 +59,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Starts a cluster for up to `keys` keys.
+    /// Starts a cluster and allocates client state for up to `keys` keys.
     fn start(keys: u64) -> Self {
         let cluster = Cluster::start_with(3, |node| {
             assign_own_address(node);
@@ -91,8 +91,8 @@ impl Bench {
         line.print(what);
     }
 
-    /// Returns the disk bytes used per byte of values, counting files whose names start with
-    /// `kind`.
+    /// Returns the ratio of disk usage to the logical size of the stored values. Only files whose
+    /// names start with `file_prefix` are counted.
     fn space_amplification(&self, kind: &str) -> f64 {
         let stores = self.cluster.nodes.iter().map(|node| node.data_dir.join("store"));
         let files = stores.flat_map(|store| std::fs::read_dir(store).unwrap().flatten());
@@ -112,8 +112,8 @@ impl Bench {
     }
 }
 
-/// Alternates rounds between the small and the large cluster, and prints both results and their
-/// ratio.
+/// Measures the small and the large cluster in alternating rounds, and prints both results and
+/// their ratio.
 fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
     let mut lines = Measurement::start_both(both.map(|(bench, ..)| &bench.cluster));
     for _ in 0..ROUNDS {

@@ -22,8 +22,8 @@ use tests::random_bytes;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The number of workers in the latency probe. At one request per `REQUEST_INTERVAL` each, they
-/// send 2,000 per second.
+/// The number of workers that measure client latency. Each sends one request per
+/// `REQUEST_INTERVAL`, for a total of 2,000 requests per second.
 const WORKERS: usize = 16;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(8);
 
@@ -67,8 +67,7 @@ fn pause() {
 
 // === overload ===
 
-/// The concurrency at which throughput peaks. `OVERLOAD_CONCURRENCY` is far beyond it, and rejected
-/// requests are retried immediately.
+/// The concurrency at which throughput peaks.
 const PEAK_CONCURRENCY: usize = 64;
 const OVERLOAD_CONCURRENCY: usize = 12_000;
 
@@ -304,7 +303,8 @@ fn repair_pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
     reply.nodes.into_iter().flat_map(of).collect()
 }
 
-/// Returns whether every pair was found in sync by a round that began after `since`.
+/// Returns whether every pair of nodes was found to be in sync by an anti-entropy round that began
+/// after `since`.
 fn are_all_pairs_in_sync(cluster: &Cluster, client: &Client, since: Instant) -> bool {
     let since = std::time::SystemTime::now() - since.elapsed();
     let since = since.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
@@ -353,9 +353,9 @@ impl LatencyStats {
     }
 }
 
-/// Measures client latency at 2,000 requests per second, for [`WINDOW`] or until `meanwhile`
-/// returns, whichever is later. Half of the requests are gets of `keys` existing keys, and half are
-/// puts of new keys.
+/// Measures client latency at 2,000 requests per second, for [`WINDOW`] or until `background_work`
+/// returns, whichever takes longer. Half of the requests read one of the first `keys` keys, and the
+/// other half write new keys.
 fn measure_latency(
     clients: &[Client],
     keys: u64,

@@ -55,7 +55,8 @@ fn main() {
     }
 }
 
-/// Plans a new cluster, then each kind of change to it, and then a sequence of changes.
+/// Measures the initial plan for a new cluster, a plan for each kind of change, and a sequence of
+/// changes.
 fn measure(nodes: usize, zones: usize, heaviest: u32) {
     let bits = required_partition_bits(nodes, N, 8);
     let members = sorted((0..nodes).map(|i| member(i, zones, heaviest)).collect());
@@ -81,8 +82,9 @@ fn measure(nodes: usize, zones: usize, heaviest: u32) {
     measure_sequence(&label, first, &members, bits, |i| member(i, zones, heaviest));
 }
 
-/// Plans twenty consecutive changes, with two joins for every removal and reweighting. Prints their
-/// total movement, the worst ratio of any step, and the load extremes.
+/// Plans twenty consecutive changes, of which half are joins, a quarter removals and a quarter
+/// weight changes. Prints the total data movement, the worst movement ratio of any step, and the
+/// maximum and minimum load.
 fn measure_sequence(
     label: &str,
     mut table: Table,
@@ -176,7 +178,7 @@ impl PlanCost {
     }
 }
 
-/// Plans a change `runs` times.
+/// Plans a change `runs` times, and returns the measured cost and the resulting table.
 fn measure_change(
     from: Option<(&Table, &[Member])>,
     to: &[Member],
@@ -248,7 +250,8 @@ fn count_moved(before: Option<&Table>, after: &Table) -> usize {
     pairs.map(|(old, new)| new.iter().filter(|slot| !old.contains(slot)).count()).sum()
 }
 
-/// Encodes the changed slots compactly, as a layout could transmit them.
+/// Encodes the slots that differ between two tables, to estimate the size of an incremental layout
+/// update.
 fn delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
     let mut out = Vec::new();
     let mut gap = 0;

@@ -69,7 +69,8 @@ impl Bench {
         }
     }
 
-    /// Prints one table row, and returns the requests per second and the CPU time per request.
+    /// Measures one operation and prints its table row. Returns the throughput in requests per
+    /// second, and the CPU time per request in microseconds.
     fn measure(
         &self,
         keyspace: &str,

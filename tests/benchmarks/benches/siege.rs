@@ -1,12 +1,13 @@
 //! Measures the effect of abusive traffic on normal clients. Three nodes serve a steady load, half
-//! of it over HTTP, under each kind of attack separately and then under all of them together.
+//! of it over HTTP. Each kind of attack is applied separately, and then all kinds are applied
+//! together.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench siege`
 //!
-//! Attackers run at the lowest priority so that, like remote attackers, they slow the nodes through
-//! their traffic and not their own CPU usage. With `KVD_BENCH_APART=1`, the nodes are pinned to one
-//! core and everything else to the others, so all nodes queue for that core when it is saturated.
-//! Compare figures only within one run.
+//! Attacker threads run at the lowest priority. Like remote attackers, they then affect the nodes
+//! through their traffic and not by competing for CPU time. With `KVD_BENCH_APART=1`, the nodes are
+//! pinned to one core and all other threads to the remaining cores, so the nodes compete with each
+//! other when that core is saturated. Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -18,7 +19,7 @@ use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{Cluster, assign_own_address};
 use tests::siege::{ATTACKS, Attack, Siege, record_traffic};
 
-/// The highest nice value.
+/// The highest nice value, which gives the lowest scheduling priority.
 const LOWEST_PRIORITY: i32 = 19;
 
 fn main() {

@@ -1,5 +1,5 @@
-//! Measures how cost changes with ten times as many small records on one node. Values are 100
-//! bytes, written in batches and read individually.
+//! Measures how the cost of puts and gets changes when a single node stores ten times as many small
+//! records. Values are 100 bytes, and are written in batches and read individually.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench small`
 //!
@@ -44,8 +44,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Starts the node and writes two thirds of its keys. The last third is used for the
-    /// comparison.
+    /// Starts the node and writes two thirds of its keys. The remaining third is written during the
+    /// measured rounds.
     fn start(keys: u64) -> Self {
         let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // the default
         let bench = Self { cluster, keys };
@@ -86,7 +86,8 @@ impl Bench {
     }
 }
 
-/// Alternates rounds between the small and the large node, and prints both results and their ratio.
+/// Measures the small and the large node in alternating rounds, and prints both results and their
+/// ratio.
 fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Measurement<'_>, u64)) {
     let mut lines = Measurement::start_both(both.map(|bench| &bench.cluster));
     for round in 0..ROUNDS {

@@ -1,14 +1,15 @@
 //! Compares kvd's store with plain redb (without a separate WAL) and with fjall: `cargo bench -p
 //! benchmarks --bench storage`.
 //!
-//! The workload is durable groups of random 1 KiB puts over a data set larger than the caches,
-//! followed by point reads. Every engine does a replica's work: it reads the key's object, merges
-//! it and writes it back. On a shared machine, compare rows only within one run. Each row uses a
-//! new store, so that it does not pay for work left by the previous one.
+//! The workload durably commits groups of random 1 KiB puts to a data set that is larger than the
+//! caches, and then runs point reads. For each put, every engine does the same work as a replica:
+//! it reads the key's object, merges the new version and writes the result back. On a shared
+//! machine, compare rows only within one run. Each row uses a new store, so that background work
+//! from the previous row does not affect it.
 //!
 //! `KVD_BENCH_SECONDS` sets the duration of each row (default 3), and `KVD_BENCH_GROUP` restricts
-//! the run to one group size. Three seconds measure a burst. Garbage collection and compaction take
-//! about thirty seconds to reach their steady-state cost.
+//! the run to one group size. The default duration measures only burst performance, because garbage
+//! collection and compaction take about thirty seconds to reach a steady state.
 //!
 //! With `-- growth`, the benchmark instead measures the cost of an insert, a get and an overwrite
 //! in kvd's store as the number of keys grows.
@@ -32,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The same allocator as in the daemon.
+/// The jemalloc allocator, which the daemon also uses when built with this feature.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -53,7 +54,8 @@ fn key(i: u64) -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::from(format!("user:{i:019}"))).unwrap()
 }
 
-/// Returns the object that a replica stores for a 1 KiB value. Every engine gets the same bytes.
+/// Builds the object that a replica stores for a 1 KiB value. The object is deterministic, so every
+/// engine stores the same bytes.
 fn object(version: u64) -> Object {
     object_with_length(version, 1024)
 }
@@ -93,7 +95,7 @@ fn merge_record(old: Option<Bytes>, new: &Object) -> Vec<u8> {
     record::encode(&[], &object)
 }
 
-/// The bytes written to a store's WAL and to its database.
+/// Counters of the bytes written to a store's WAL and to its database files.
 #[derive(Debug, Default)]
 struct WriteCounters {
     log: AtomicU64,
@@ -345,10 +347,11 @@ fn wait_until_quiet() {
 }
 
 fn number_from_env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|it| it.parse().expect("the variable must be a number"))
+    std::env::var(name).ok().map(|it| it.parse().expect("invalid environment variable: expected an unsigned integer"))
 }
 
-/// Calls `measure` on a new, fully loaded store of each engine.
+/// For each engine in `names`, creates a store, loads the data set and calls `measure` with the
+/// store.
 fn with_each_engine(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
     let all: Vec<u64> = (0..KEYS).collect();
     for &name in names {
@@ -415,8 +418,8 @@ fn measure_gets(name: &str, engine: &dyn Engine, run: Duration) {
     }
 }
 
-/// Overwrites random keys `all` times, and prints the cost of the second half and the space
-/// amplification.
+/// Performs as many random overwrites as the store has keys. Prints the cost per overwrite,
+/// measured over the second half of the run, and the space amplification.
 fn measure_overwrites(engine: &mut KvdEngine, all: u64, length: usize) {
     const GROUP: u64 = 64;
     let mut state = 0x2545_f491_4f6c_dd1d;
@@ -443,8 +446,8 @@ fn measure_overwrites(engine: &mut KvdEngine, all: u64, length: usize) {
     );
 }
 
-/// Inserts keys in groups up to several sizes. At each size, prints the cost of the last tenth of
-/// the inserts and of a get.
+/// Grows the store through several key counts by inserting keys in groups. At each count, prints
+/// the cost of an insert (measured over the last tenth of the keys), a get and an overwrite.
 fn measure_growth(path: &Path, length: usize) {
     const GROUP: u64 = 64;
     let mut engine = KvdEngine::open(path);

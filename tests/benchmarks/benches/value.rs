@@ -7,7 +7,7 @@ use divan::{Bencher, black_box};
 use kvd_coordinator::value::{compress, decompress};
 use kvd_core::value::Codec;
 
-/// Values of 1 KiB, 64 KiB and 1 MiB.
+/// The value sizes to benchmark: 1 KiB, 64 KiB and 1 MiB.
 const LENGTHS: [usize; 3] = [1 << 10, 64 << 10, 1 << 20];
 
 fn main() {

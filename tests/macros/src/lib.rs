@@ -1,15 +1,15 @@
 //! The `#[test]` attribute of the system test suite.
 //!
-//! It has the same name as the built-in attribute, and replaces it, because the compiler silently
-//! discards built-in `#[test]` functions in a target that has its own runner.
+//! The attribute deliberately shadows the built-in one, because the compiler silently discards
+//! built-in `#[test]` functions in a target that has a custom runner.
 
 use proc_macro::{Delimiter, TokenStream, TokenTree};
 
-/// Registers a function with `tests::runner`.
+/// Registers a test function with `tests::runner`.
 ///
-/// Each argument calls the method of `tests::runner::Test` with that name, as in
-/// `#[test(long, needs(NETWORK, CC))]`. `#[ignore = "reason"]` and
-/// `#[should_panic(expected = "text")]` work as usual, but require their text.
+/// Each argument is translated into a call to the `tests::runner::Test` method of the same name, as
+/// in `#[test(long, needs(NETWORK, CURL))]`. `#[ignore = "reason"]` and `#[should_panic(expected =
+/// "text")]` work as usual, except that the string argument is mandatory.
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut calls = method_calls(arguments);
@@ -24,13 +24,13 @@ pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
         }
     }
     let name = function.iter().skip_while(|token| !is_ident(token, "fn")).nth(1);
-    let name = name.expect("#[test] applies to functions");
+    let name = name.expect("#[test] can only be applied to a function");
     let registration = format!(
         "::tests::runner::submit! {{
             ::tests::runner::Test::new(concat!(module_path!(), \"::{name}\"), {name}){calls}
         }}"
     );
-    let registration: TokenStream = registration.parse().expect("the registration is valid Rust");
+    let registration: TokenStream = registration.parse().expect("failed to parse the generated test registration");
     function.into_iter().chain(registration).collect()
 }
 
@@ -52,7 +52,8 @@ fn method_calls(arguments: TokenStream) -> String {
     calls
 }
 
-/// Translates the brackets of `#[ignore]` or `#[should_panic]` into a method call.
+/// Translates the bracketed part of an `#[ignore]` or `#[should_panic]` attribute into a method
+/// call. Returns `None` for any other token.
 fn attribute_call(token: &TokenTree) -> Option<String> {
     let TokenTree::Group(brackets) = token else { return None };
     if brackets.delimiter() != Delimiter::Bracket {

@@ -1,10 +1,10 @@
-//! Compares the linearizability checker with a search through all permutations.
+//! Tests the linearizability checker against a brute-force search of all permutations.
 
 use super::linearizability::{Observation, State, Step, check_linearizable};
 use crate::rng::Rng;
 
-/// Searches all permutations of the steps for a valid order. Steps without a response may be
-/// omitted.
+/// Returns whether any permutation of the steps is a valid linearization. Steps that received no
+/// response may be omitted from the permutation.
 fn brute_force_check(steps: &[Step], left: &[usize], state: State) -> bool {
     let is_over = |at: &usize| steps[*at].completed_at.is_none();
     left.iter().all(is_over)

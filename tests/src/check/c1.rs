@@ -8,9 +8,11 @@ use super::{Violation, format_versions};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Finds three kinds of violation: acknowledged values that the final reads neither return nor
-/// account for, values that they return although an acknowledged write covered them, and written
-/// keys that have no final read.
+/// Finds violations of C1:
+///
+/// - an acknowledged value is missing from the final read, and no write superseded it
+/// - the final read returns a value that an acknowledged write had superseded
+/// - a key was written but has no final read
 pub fn find_lost_writes(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(check_key).collect()
 }
@@ -18,7 +20,7 @@ pub fn find_lost_writes(history: &History) -> Vec<Violation> {
 fn check_key(graph: &KeyGraph<'_>) -> Vec<Violation> {
     let Some(last) = graph.finals.last() else {
         let acked = graph.writes.iter().filter(|write| write.succeeded_at_ns().is_some()).count();
-        let message = format!("{acked} writes were acknowledged, and no final read succeeded");
+        let message = format!("no final read succeeded for a key with {acked} acknowledged writes");
         return if acked > 0 { vec![violation(graph, "", message)] } else { Vec::new() };
     };
     let mut found = find_lost(graph, last);

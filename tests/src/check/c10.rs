@@ -23,8 +23,8 @@ pub fn check_last_write_wins(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(of_key).collect()
 }
 
-/// Returns each write's acknowledgement time, paired with the most recently invoked of the writes
-/// acknowledged by then.
+/// Returns one entry per acknowledged write, sorted by acknowledgement time. Each entry holds that
+/// time and the most recently invoked write that had been acknowledged by then.
 fn latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
     let acked = graph.writes.iter().filter_map(|write| Some((write.succeeded_at_ns()?, *write)));
     let mut acked: Vec<(u64, &Op)> = acked.collect();
@@ -38,7 +38,8 @@ fn latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
     acked
 }
 
-/// Checks one read. `last` is the most recently invoked of the writes acknowledged before the read.
+/// Checks one read against `last`, the most recently invoked write that was acknowledged before the
+/// read began.
 fn check_read(graph: &KeyGraph<'_>, read: &Op, last: &Op) -> Option<Violation> {
     let violation = |value: &str, message| {
         Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), message })

@@ -9,9 +9,9 @@ use super::sweep::{Finding, SettledWrite, sweep};
 use super::{Violation, format_versions};
 use crate::history::History;
 
-/// Finds reads that miss a write acknowledged before they began, or that return a value covered by
-/// such a write. [`find_phantoms`](super::c9::find_phantoms) reports values that were never
-/// written.
+/// Finds reads that miss a previously acknowledged write, or that return a value which such a write
+/// superseded. Values that were never written are reported by
+/// [`find_phantoms`](super::c9::find_phantoms) instead.
 pub fn check_regular_register(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(check_key).collect()
 }

@@ -20,8 +20,8 @@ pub enum ReadScope {
     Session,
 }
 
-/// Finds reads that miss a value returned by an earlier completed read, or that return a value
-/// which such a read had shown to be superseded or deleted.
+/// Finds violations of monotonic reads. A read is a violation if it misses a value that an earlier
+/// read returned, or if it returns a value that an earlier read showed to be superseded or deleted.
 pub fn check_monotonic_reads(history: &History, scope: ReadScope) -> Vec<Violation> {
     let graphs = KeyGraph::from_history(history);
     let of_key = |graph: &KeyGraph<'_>| match scope {
@@ -48,7 +48,7 @@ fn check_session(graph: &KeyGraph<'_>, session: u32) -> Vec<Violation> {
     check_reads(graph, &gets, written)
 }
 
-/// Checks `reads` against each other and against the writes that are already `settled`.
+/// Checks that `reads` are monotonic and that they reflect the writes in `settled`.
 fn check_reads<'a>(
     graph: &KeyGraph<'a>,
     reads: &[&'a Op],
@@ -85,8 +85,8 @@ fn check_reads<'a>(
     found
 }
 
-/// Finds versions that one read returned, a later read did not, and a still later read returned
-/// again.
+/// Finds versions that reappear: one read returns the version, a later read does not, and a third
+/// read returns it again.
 fn find_resurrected(graph: &KeyGraph<'_>, reads: &[&Op]) -> Vec<Violation> {
     let mut seen: BTreeMap<&Version, (u64, &Op)> = BTreeMap::new();
     for (read, version) in returned_versions(reads) {

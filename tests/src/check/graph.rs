@@ -3,7 +3,7 @@
 use crate::history::{Action, History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The operations on one key of a history.
+/// The operations on one key of a history, with an index of which writes supersede which values.
 pub(super) struct KeyGraph<'a> {
     pub(super) key: &'a str,
     /// Successful gets in invocation order, excluding final reads.
@@ -13,7 +13,7 @@ pub(super) struct KeyGraph<'a> {
     /// All puts and deletes, in invocation order.
     pub(super) writes: Vec<&'a Op>,
     puts: BTreeMap<&'a str, &'a Op>,
-    /// Maps each value to the writes that covered it and may have been stored.
+    /// For each value, the writes whose context covered the value. Rejected writes are excluded.
     covering: BTreeMap<&'a str, Vec<&'a Op>>,
 }
 
@@ -63,8 +63,8 @@ impl<'a> KeyGraph<'a> {
         self.puts.get(value).copied()
     }
 
-    /// Visits every value that `from` covered, directly or transitively. Each value is visited once
-    /// across all calls that share the same `seen` set.
+    /// Calls `each` for every value that the write `from` superseded, directly or transitively.
+    /// Values that are already in `seen` are skipped, and visited values are added to it.
     pub(super) fn visit_covered(
         &self,
         from: &'a Op,
@@ -80,8 +80,9 @@ impl<'a> KeyGraph<'a> {
         }
     }
 
-    /// Returns whether a read returned this value or a successor, or may have found it deleted.
-    /// Considers only writes that were invoked before the read ended.
+    /// Returns whether `read` is consistent with `value` having been written: the read returned the
+    /// value or a successor, or the value may have been deleted. Only writes that were invoked
+    /// before the read ended are considered.
     pub(super) fn accounts_for(&self, read: &'a Op, value: &'a str) -> bool {
         let until_ns = read.ended_ns.unwrap_or(u64::MAX);
         let (mut seen, mut above) = (BTreeSet::from([value]), vec![value]);

@@ -1,18 +1,20 @@
-//! A linearizability checker for the history of one key (Wing and Gong, "Testing and Verifying
-//! Concurrent Objects", 1993, with the memoization from Lowe, "Testing for Linearizability", 2017).
+//! A linearizability checker for the history of one key. It implements the algorithm of Wing and
+//! Gong ("Testing and Verifying Concurrent Objects", 1993), with the memoization of Lowe ("Testing
+//! for Linearizability", 2017).
 //!
-//! It searches the sets of operations that may have taken effect, together with the resulting value.
-//! A read that matches the current value is applied immediately, because it affects no other operation.
+//! Each search state consists of the set of operations linearized so far and the resulting value. A
+//! read that matches the current value is linearized immediately, because it affects no other
+//! operation.
 
 use std::collections::HashSet;
 
 /// The state of a key: the number of the write that set its value, or `None` if it is absent.
 pub type State = Option<u64>;
 
-/// The state that a step observed.
+/// The constraint that an operation's result places on the preceding state of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Observation {
-    /// The step did not observe the state.
+    /// The operation did not observe the key, so any state is possible.
     Any,
     /// The step observed exactly this state.
     Exactly(State),
@@ -96,8 +98,8 @@ fn is_relevant(step: &Step, steps: &[Step]) -> bool {
     step.completed_at.is_some() || (step.written.is_some() && (is_seen() || may_hide()))
 }
 
-/// Returns the steps that may be linearized next: those invoked before any other pending step
-/// completed.
+/// Returns the indexes of the steps that may be linearized next. A step qualifies if it was invoked
+/// before any other pending step completed.
 fn next_candidates(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
     let (mut next, mut first_answer) = (Vec::new(), u64::MAX);
     for (at, step) in steps.iter().enumerate() {

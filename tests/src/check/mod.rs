@@ -1,15 +1,17 @@
 //! Consistency checkers: pure functions that find violations in a [`History`].
 //!
 //! The checkers make one assumption about the store: a write supersedes exactly the values that its
-//! context covered. A value may therefore be absent only if a chain of covering writes leads from
-//! it to a value that is present, or to a delete, which leaves nothing visible. An indeterminate
-//! put does not explain a missing value by itself: if it had superseded the value, that put or its
-//! successor would be visible. An indeterminate delete does explain it, because a client cannot
-//! observe whether the delete was stored.
+//! causal context covers. A value may therefore be absent only if a chain of superseding writes
+//! ends in a value that is present, or in a delete.
 //!
-//! Every write has a unique value, and a context covers what the get or put that produced it
-//! returned. Coverage is tracked by value name and resurrection by dot, because a retried write may
-//! be stored twice and reappear when only one of the two copies was superseded.
+//! An indeterminate put is not enough to explain a missing value. If the put had superseded the
+//! value, then the put or its successor would be visible. An indeterminate delete does explain a
+//! missing value, because a client cannot observe whether the delete was applied.
+//!
+//! Every put writes a unique value. A context covers the values returned by the get or put that
+//! produced the context. The checkers track coverage by value name, but they track resurrection by
+//! dot. The reason is that a retried write may be stored twice, and its value may legitimately
+//! reappear if only one copy was superseded.
 
 #[cfg(test)]
 mod brute_force;
@@ -26,7 +28,7 @@ use crate::history::{History, Op};
 use std::fmt;
 use std::path::Path;
 
-/// The maximum number of violations to print. The rest are only counted.
+/// The maximum number of violations to print. Additional violations are reported as a count.
 const PRINTED_VIOLATIONS_MAX: usize = 20;
 
 /// A violation of a consistency guarantee.
@@ -49,8 +51,9 @@ impl fmt::Display for Violation {
 
 /// Runs every checker that applies to the history's keyspace.
 ///
-/// C9 always applies. An LWW keyspace is also checked by C10, and any other by C1. C2 is added for
-/// a strict keyspace, and C4 if its gets also read a majority of the replicas.
+/// C9 applies to all keyspaces. C10 applies to last-write-wins keyspaces, and C1 to all others. For
+/// a strict keyspace with siblings, C2 also applies, and so does C4 if every get reads a majority
+/// of the replicas.
 pub fn run_all(history: &History) -> Vec<Violation> {
     let mut found = c9::find_phantoms(history);
     if history.run.newest_wins {
@@ -67,10 +70,11 @@ pub fn run_all(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Fails the test if [`run_all`] finds a violation, after saving the history in `dir`.
+/// Asserts that [`run_all`] finds no violation. On failure, saves the history in `dir`.
 ///
 /// # Panics
-/// With the violations, the seed and the path of the saved history.
+/// Panics if there is a violation. The message includes the violations, the seed and the path of
+/// the saved history.
 pub fn assert_consistent(history: &History, dir: &Path) {
     let found = run_all(history);
     if found.is_empty() {
@@ -88,7 +92,7 @@ pub fn assert_consistent(history: &History, dir: &Path) {
     );
 }
 
-/// Formats the first violations, one per line.
+/// Formats up to `PRINTED_VIOLATIONS_MAX` violations, one per line.
 pub fn format_violations(found: &[Violation]) -> String {
     let shown = found.iter().take(PRINTED_VIOLATIONS_MAX).map(|violation| format!("{violation}\n"));
     let rest = found.len().saturating_sub(PRINTED_VIOLATIONS_MAX);

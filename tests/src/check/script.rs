@@ -16,7 +16,7 @@ pub(super) fn parse_history(script: &str) -> History {
     History { run, ops: ops.collect() }
 }
 
-/// Returns the value that each violation concerns.
+/// Returns the affected value of each violation.
 pub(super) fn violation_values(found: &[Violation]) -> Vec<String> {
     found.iter().map(|violation| violation.value.clone()).collect()
 }
@@ -44,7 +44,7 @@ fn parse_op(id: u64, line: &str) -> Op {
             answer.versions = covers;
             if kind == "get" { Action::Get } else { Action::Final }
         }
-        other => panic!("{other:?} in {line:?}"),
+        other => panic!("unknown operation {other:?} in script line {line:?}"),
     };
     let outcome = match to.chars().last() {
         Some('?') => Outcome::Indeterminate("lost".into()),

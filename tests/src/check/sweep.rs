@@ -1,18 +1,20 @@
-//! A single pass over a key's reads in invocation order, tracking the writes that each read must
-//! account for.
+//! Checks a key's reads in a single pass, in invocation order, while tracking the writes that each
+//! read must reflect.
 //!
 //! A write is *settled* once it has been acknowledged or returned by a read. A read that begins
-//! later must account for that write, and must not return the values that it covered. Only settled
-//! values that no settled write covers need checking, because accounting for a write also accounts
-//! for the values that it covers. There are about as many of those as there are siblings. A pass
-//! therefore takes about O(n log n) time, plus a scan per read of the puts that are in flight or
-//! got no response.
+//! later must reflect that write, and must not return the values that the write superseded.
+//!
+//! A read that reflects a write also reflects everything that the write superseded. It is therefore
+//! enough to check the settled values that no other settled write supersedes, and their number is
+//! close to the number of siblings. A pass takes about O(n log n) time. In addition, each read
+//! scans the puts that are in flight or received no response.
 
 use super::graph::{KeyGraph, versions};
 use crate::history::{Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A write that later reads must account for.
+/// A write that has been acknowledged or returned by a read, and that all later reads must
+/// therefore reflect.
 #[derive(Clone, Copy)]
 pub(super) struct SettledWrite<'a> {
     pub(super) write: &'a Op,
@@ -23,9 +25,9 @@ pub(super) struct SettledWrite<'a> {
 
 /// A violation found in a read.
 pub(super) enum Finding<'a> {
-    /// The read accounts for neither this write nor a successor.
+    /// The read returned neither this write nor a write that superseded it.
     Missing(&'a Op, SettledWrite<'a>),
-    /// The read returned a version that this write had covered.
+    /// The read returned a version that this write had superseded.
     Replaced(&'a Op, &'a Version, SettledWrite<'a>),
 }
 
@@ -50,11 +52,11 @@ pub(super) fn sweep<'a>(
 
 #[derive(Default)]
 struct SweepState<'a> {
-    /// Settled values that no settled write covers.
+    /// The settled values that no settled write has superseded.
     open: BTreeMap<&'a str, SettledWrite<'a>>,
-    /// Values that a settled write covers, directly or transitively.
+    /// The values that a settled write has superseded, directly or transitively.
     covered: BTreeSet<&'a str>,
-    /// Versions that a settled write covers directly, which must never be returned again.
+    /// The versions that a settled write has directly superseded. No later read may return them.
     replaced: BTreeMap<&'a Version, SettledWrite<'a>>,
 }
 

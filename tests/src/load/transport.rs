@@ -98,8 +98,8 @@ impl Transport {
         }
     }
 
-    /// Sends a request. An error from the node has an error detail in its status, and a transport
-    /// error does not.
+    /// Sends a request and returns the response. On failure, the status contains an error detail if
+    /// the node returned the error, but not if the transport failed.
     pub async fn send(&mut self, request: &Request) -> Result<Reply, Status> {
         match self {
             Self::Grpc(client) => send_grpc(client, request).await,
@@ -128,7 +128,7 @@ async fn send_as_batch(client: &Client, request: &Request) -> Result<Reply, Stat
             match outcomes.into_iter().next().and_then(|one| one.outcome) {
                 Some(get_outcome::Outcome::Found(reply)) => Ok(Reply::Get(reply)),
                 Some(get_outcome::Outcome::Failed(detail)) => Err(status(&detail)),
-                None => Err(Status::unknown("the batch has no outcome")),
+                None => Err(Status::unknown("the batch response contains no outcome")),
             }
         }
         Request::Put(put) => {
@@ -138,15 +138,15 @@ async fn send_as_batch(client: &Client, request: &Request) -> Result<Reply, Stat
             match outcomes.into_iter().next().and_then(|one| one.outcome) {
                 Some(put_outcome::Outcome::Stored(reply)) => Ok(Reply::Write(reply)),
                 Some(put_outcome::Outcome::Failed(detail)) => Err(status(&detail)),
-                None => Err(Status::unknown("the batch has no outcome")),
+                None => Err(Status::unknown("the batch response contains no outcome")),
             }
         }
         Request::Delete(_) => send_grpc(client, request).await,
     }
 }
 
-/// Sends a request over HTTP. The keyspace must be given explicitly, and neither it nor the key may
-/// need escaping.
+/// Sends a request over HTTP. The request must name its keyspace, and the keyspace and key must not
+/// require percent-encoding.
 async fn send_http(connection: &mut Connection, request: &Request) -> Result<Reply, Status> {
     let (method, (keyspace, key), timeout_ms) = match request {
         Request::Get(get) => ("GET", (&get.keyspace, &get.key), get.timeout_ms),

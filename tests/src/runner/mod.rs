@@ -21,10 +21,11 @@ use std::time::Instant;
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// Runs the test with the given name in this process. The runner passes it to its children.
+/// The flag that makes the runner execute one named test in the current process. The runner passes
+/// this flag to its child processes.
 const IN_PROCESS_FLAG: &str = "--in-process";
 
-/// The options of [`Arguments`] that take a separate value.
+/// The options of [`Arguments`] whose value is passed as a separate argument.
 const OPTIONS_WITH_VALUE: [&str; 6] =
     ["--skip", "--test-threads", "--logfile", "--color", "--format", "-Z"];
 
@@ -41,7 +42,7 @@ pub struct Test {
 inventory::collect!(Test);
 
 impl Test {
-    /// Creates a test named after the path of its function, including the crate.
+    /// Creates a test. `path` is the full path of the test function, including the crate name.
     pub const fn new(path: &'static str, function: fn()) -> Self {
         Self { path, function, needs: &[], is_long: false, ignore: None, should_panic: None }
     }
@@ -51,12 +52,13 @@ impl Test {
         Self { needs, ..self }
     }
 
-    /// Starts the test early, so that it does not run alone at the end.
+    /// Marks the test as long-running. Long tests start first, so that they do not prolong the end
+    /// of the run.
     pub const fn long(self) -> Self {
         Self { is_long: true, ..self }
     }
 
-    /// Runs the test only with `--ignored` or `--include-ignored`.
+    /// Marks the test as ignored, so that it runs only with `--ignored` or `--include-ignored`.
     pub const fn ignore(self, reason: &'static str) -> Self {
         Self { ignore: Some(reason), ..self }
     }
@@ -118,19 +120,20 @@ impl Test {
             (Err(panic), Some(text)) => {
                 let message = panic.downcast_ref::<String>().map(String::as_str);
                 let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-                assert!(message.is_some_and(|it| it.contains(text)), "expected {text:?}");
+                assert!(message.is_some_and(|it| it.contains(text)), "expected the panic message to contain {text:?}");
             }
         }
     }
 
-    /// Appends the elapsed and CPU seconds to the file that `KVD_TEST_TIMES` names.
+    /// Appends the test's elapsed time and CPU time, in seconds, to the file named by
+    /// `KVD_TEST_TIMES`.
     fn record_times(&self, started: Instant) {
         let Some(path) = std::env::var_os("KVD_TEST_TIMES") else { return };
         let cpu = scheduler::own_cpu_seconds().unwrap_or(f64::NAN);
         let line = format!("{:.1}\t{cpu:.1}\t{}\n", started.elapsed().as_secs_f64(), self.name());
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| file.write_all(line.as_bytes()))
-            .expect("KVD_TEST_TIMES is writable");
+            .expect("failed to write to the file named by KVD_TEST_TIMES");
     }
 }
 
@@ -173,7 +176,8 @@ pub fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
 
-/// Separates the program name and the options from the positional arguments.
+/// Splits the command line into two lists: the program name with the options, and the positional
+/// test filters.
 fn split_filters(words: Vec<String>) -> (Vec<String>, Vec<String>) {
     let (mut options, mut filters, mut is_value) = (Vec::new(), Vec::new(), true);
     for word in words {

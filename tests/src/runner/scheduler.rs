@@ -1,24 +1,27 @@
 //! Decides when the next test may start.
 //!
-//! One test per core always runs. Another starts only after an interval in which the machine had
-//! idle CPU time. A slow or busy machine therefore runs fewer tests at a time, instead of making
-//! their requests time out.
+//! The scheduler always admits one test per core. It admits an additional test only after a
+//! sampling interval in which the machine had idle CPU time. A slow or busy machine therefore runs
+//! fewer tests concurrently, which keeps their requests from timing out.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Bounds the load when many waiting tests become busy at the same moment.
+/// The maximum number of concurrent tests per core. It limits the CPU load if many idle tests
+/// become busy at the same time.
 const TESTS_PER_CORE_MAX: usize = 6;
 
-/// Bounds the memory and disk space of a run on a large machine.
+/// The maximum number of concurrent tests. It limits memory and disk usage on machines with many
+/// cores.
 const TESTS_MAX: usize = 32;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Another test starts if the cores were busy for less than this fraction of the interval.
+/// The CPU utilization threshold. An additional test starts only if utilization was below this
+/// fraction during the last sampling interval.
 const BUSY_FRACTION_MAX: f64 = 0.8;
 
-/// The unit of times in `/proc`.
+/// The number of clock ticks per second. `/proc` reports CPU time in ticks.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) struct Scheduler {
@@ -30,13 +33,14 @@ pub(super) struct Scheduler {
 
 #[derive(Default)]
 struct State {
-    /// Tickets keep admission in the order of arrival.
+    /// The number of tickets issued so far. Each test takes a ticket, so that tests are admitted in
+    /// FIFO order.
     tickets: usize,
     admitted: usize,
     running: usize,
 }
 
-/// Counts as a running test until it is dropped.
+/// A permit to run one test. The test counts as running until the permit is dropped.
 pub(super) struct Permit<'a>(&'a Scheduler);
 
 impl Scheduler {
@@ -46,7 +50,8 @@ impl Scheduler {
         Self { cores, tests_max, state: Mutex::default(), changed: Condvar::new() }
     }
 
-    /// Returns the number of threads that may call [`Self::admit`].
+    /// Returns the maximum number of concurrent tests, which is also the number of threads that may
+    /// call [`Self::admit`].
     pub(super) fn tests_max(&self) -> usize {
         self.tests_max
     }
@@ -94,7 +99,7 @@ fn machine_busy_seconds() -> Option<f64> {
     seconds(fields.filter(|(index, _)| *index != 3).map(|(_, ticks)| ticks))
 }
 
-/// Returns the CPU time of this process and of the children that it has waited for.
+/// Returns the CPU time, in seconds, used by this process and by its reaped child processes.
 pub(super) fn own_cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     seconds(stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4))

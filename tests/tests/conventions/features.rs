@@ -1,4 +1,4 @@
-//! Cargo features of dependencies.
+//! Checks the Cargo features that are enabled for dependencies.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -14,11 +14,13 @@ fn dependencies(selection: &str) -> BTreeSet<String> {
     lines.lines().map(str::to_owned).collect()
 }
 
-/// If the features differed, switching between the two selections would recompile dozens of crates.
+/// Building `--package=kvd` and building `--workspace` must enable the same dependency features.
+/// Otherwise, switching between the two would recompile dozens of crates.
 #[test]
 fn the_daemon_enables_the_same_features_as_the_workspace() {
     let (daemon, workspace) = (dependencies("--package=kvd"), dependencies("--workspace"));
     let different: Vec<_> = daemon.difference(&workspace).collect();
     assert!(daemon.len() > 100, "cargo tree listed only {daemon:?}");
-    assert!(different.is_empty(), "the workspace enables more features of {different:#?}");
+    assert!(different.is_empty(), "the workspace and the daemon enable different features for these dependencies: \
+         {different:#?}");
 }

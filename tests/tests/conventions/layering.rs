@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use tests::sources::{production_lines, sources_under};
 
-/// The maximum number of files in a dependency cycle. A few small files may form one unit.
+/// The maximum number of files in a dependency cycle. Short cycles between files are allowed,
+/// because a few small files may form one logical unit.
 const CYCLE_FILES_MAX: usize = 3;
 
 /// A module's path within its crate, such as `["cluster", "heal"]`.
@@ -153,8 +154,8 @@ fn expand_use_tree(text: &mut &str) -> Vec<Vec<String>> {
     deeper.into_iter().map(|path| [vec![part.to_owned()], path].concat()).collect()
 }
 
-/// Returns, for each directory, the dependency graph between its direct children, including
-/// everything nested in them.
+/// Builds a dependency graph for each directory. The vertices are the directory's direct children,
+/// and the dependencies of nested modules are attributed to the child that contains them.
 fn group_by_folder(
     needs: &BTreeMap<Module, BTreeSet<Module>>,
 ) -> BTreeMap<Module, DependencyGraph> {
@@ -168,7 +169,7 @@ fn group_by_folder(
     folders
 }
 
-/// Returns the dependency cycles: groups in which every member transitively depends on every other.
+/// Returns the dependency cycles, as strongly connected components with more than one member.
 fn find_cycles(needs: &DependencyGraph) -> Vec<Vec<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);

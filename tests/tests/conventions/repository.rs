@@ -1,5 +1,5 @@
-//! Repository conventions that the compiler does not check: purity, file names, and consistency
-//! between the docs and the code.
+//! Checks repository conventions that the compiler does not enforce: code that must be free of side
+//! effects, file names, and consistency between the documentation and the code.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
@@ -34,7 +34,8 @@ fn no_file_has_a_generic_name() {
     assert_none("files with a generic name", named);
 }
 
-/// Clippy does the checking, and the core cannot use an async runtime because it depends on none.
+/// Checks only that the lint attribute is present, because Clippy enforces the lints. An async
+/// runtime needs no check, because the core crate does not depend on one.
 #[test]
 fn pure_code_denies_the_purity_lints() {
     for path in ["kvd/crates/core/src/lib.rs", "kvtop/src/state.rs"] {
@@ -232,7 +233,7 @@ fn find_words(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
 
 // === the docs ===
 
-/// Returns the items of a Markdown list, each joined into one line.
+/// Returns the items of a Markdown list. An item that spans several lines is joined into one.
 fn items(text: &str) -> Vec<String> {
     let mut items: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -296,8 +297,8 @@ fn has_heading(file: &Path, name: &str) -> bool {
         })
 }
 
-/// Returns the `kvd` flags in a code span: those after the word `kvd`, and those that appear
-/// without a command.
+/// Extracts the `kvd` flags from a code span. A flag belongs to `kvd` if it follows the word `kvd`
+/// or appears without any command.
 fn kvd_flags(code: &str) -> Vec<&str> {
     let mut program = "kvd";
     let mut flags = Vec::new();
@@ -312,7 +313,8 @@ fn kvd_flags(code: &str) -> Vec<&str> {
     flags
 }
 
-/// Extracts the flag from a word, such as `--data-dir` from `--data-dir,`.
+/// Extracts the flag from a word by removing surrounding punctuation. For example, `--data-dir,`
+/// yields `--data-dir`.
 fn flag(word: &str) -> Option<&str> {
     let start = word.find("--")?;
     let name = &word[start + 2..];
@@ -321,8 +323,8 @@ fn flag(word: &str) -> Option<&str> {
     (start <= 1 && end > 0).then(|| &word[start..start + 2 + end])
 }
 
-/// Returns the packages and targets that a cargo command refers to, such as `--test vote`, but that
-/// do not exist in the workspace.
+/// Returns an error message for each package or target, such as `--test vote`, that a cargo command
+/// refers to but that does not exist in the workspace.
 fn missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
@@ -376,11 +378,12 @@ fn unit_factor(name: &str) -> Option<f64> {
     })
 }
 
-/// Returns every value of `FILE.rs::NAME` in the code, in order: that of a constant, a field or a
-/// flag's default. FILE is resolved against `kvd/src`, `kvd/crates` and the workspace root.
+/// Returns the values assigned to `NAME` in `FILE.rs`, given a reference of the form
+/// `FILE.rs::NAME`. `NAME` may be a constant, a field or a flag with a default. `FILE` is resolved
+/// against `kvd/src`, `kvd/crates` and the workspace root.
 fn constant_values(place: &str) -> Vec<f64> {
     let (file, name) =
-        place.split_once("::").unwrap_or_else(|| panic!("{place} names no constant"));
+        place.split_once("::").unwrap_or_else(|| panic!("invalid constant reference {place}: expected FILE.rs::NAME"));
     let below = ["kvd/src", "kvd/crates"].map(|folder| format!("{folder}/{file}"));
     let text = read(below.iter().find(|path| root().join(path).exists()).map_or(file, |it| it));
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
@@ -409,7 +412,8 @@ fn constant_values(place: &str) -> Vec<f64> {
     values.collect()
 }
 
-/// Evaluates a constant expression: a product, a power of two, or a duration of either.
+/// Evaluates a constant expression that is a product or a left shift, optionally wrapped in a
+/// `Duration` constructor. Durations are returned in milliseconds.
 fn evaluate(written: &str) -> Option<f64> {
     let factor = if written.contains("from_secs(") { 1e3 } else { 1.0 };
     let inner = written.rsplit('(').find(|part| part.starts_with(|c: char| c.is_ascii_digit()))?;

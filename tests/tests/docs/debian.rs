@@ -7,12 +7,12 @@ use std::process::{Command, Output, Stdio};
 use tests::process::{binary, text};
 use tests::requirements::{Requirement, UnmetRequirement, require_root, require_tools};
 
-/// The `unshare` options that isolate the test from the machine. Every process started inside exits
-/// with it.
+/// The `unshare` options that isolate the test from the host. All processes in the namespaces are
+/// killed when `unshare` exits.
 const UNSHARE_OPTIONS: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--"];
 
-/// A script that mounts the overlay and runs its third argument inside it. The second argument is
-/// the directory of the packages.
+/// A script that mounts an overlay of the root file system and runs a command inside it. Its
+/// arguments are the mount point, the directory that contains the packages, and the command.
 const OVERLAY_SCRIPT: &str = r#"
 set -e
 root=$1/root
@@ -27,7 +27,8 @@ ip link set lo up
 exec chroot "$root" bash -exc "$3"
 "#;
 
-/// A script that follows an administrator's steps, and starts kvd as the systemd unit specifies.
+/// A script that installs, upgrades, removes and purges the packages as an administrator would. It
+/// starts kvd with the command line from the systemd unit.
 const LIFECYCLE_SCRIPT: &str = r#"
 cd /
 unset CI RUST_BACKTRACE ${!KVD_*} ${!KVCTL_*}

@@ -56,7 +56,8 @@ impl Drop for DevCluster {
     }
 }
 
-/// A guard that stops the nodes that documented commands start manually in this directory.
+/// A guard that, on drop, stops the nodes that documented commands started manually in this
+/// directory.
 struct ManualNodes(PathBuf);
 
 impl Drop for ManualNodes {
@@ -118,7 +119,8 @@ fn commands_on_all_other_pages_print_the_documented_output() {
 
 const GUIDES: &str = "docs/guides/";
 
-/// Runs each selected page that has commands against its own `kvd dev --nodes 3` cluster.
+/// Runs the commands on each selected documentation page. Each page gets its own `kvd dev --nodes
+/// 3` cluster.
 fn run_pages(is_selected: impl Fn(&str) -> bool) {
     let mut pages = tests::sources::files("docs", "md");
     pages.retain(|path| is_selected(path) && !readme::steps(&page(path)).is_empty());
@@ -126,7 +128,7 @@ fn run_pages(is_selected: impl Fn(&str) -> bool) {
     pages.iter().for_each(|path| run_page(path));
 }
 
-/// Returns a program's expected output, which is given in a comment after each print call:
+/// Extracts a program's expected output from the comments that follow its print calls, as in
 /// `print(x)  # expected`.
 fn expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     let lines = program.iter().filter(|line| line.trim_start().starts_with(print));
@@ -151,7 +153,7 @@ fn go_example_prints_the_documented_output() {
     run_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
 }
 
-/// Runs the HTTP clients in the guides that are written in one language.
+/// Runs the guides' example HTTP clients that are written in `language`, and checks their output.
 fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&str, &str)) {
     let text = page("docs/guides/retries.md") + &page("docs/guides/examples.md");
     let dir = tempfile::tempdir().unwrap();

@@ -12,8 +12,9 @@ use tests::requirements::{Requirement, optional_tool};
 const STUBS: [(&str, &str); 4] =
     [("ssh", "exit 0"), ("man", "cat > /dev/null"), ("edit", "exit 0"), ("list", "echo key value")];
 
-/// A wrapper that records the exit code of every `kvctl` in a pipeline. A command that streams
-/// until it is stopped has to print something, and is then recorded as successful.
+/// A wrapper script that records the exit code of every `kvctl` process in a pipeline. A streaming
+/// command, such as one with `--watch`, is killed once it prints output and is then recorded as
+/// successful.
 const KVCTL_WRAPPER: &str = r#"
 if [[ " $* " =~ " --watch "|" --follow " ]]; then
     output=$(mktemp -p "$HOME")
@@ -47,7 +48,8 @@ siblings cart:7
 siblings list:7
 "#;
 
-/// Commands that run before the example that starts with the given text.
+/// Setup commands for individual examples. Each entry holds the prefix of an example and the
+/// commands to run before that example.
 const SETUP: &[(&str, &str)] = &[
     ("kvctl delete user:42 user:43", "kvctl put user:42 v; kvctl put user:43 v"),
     ("kvctl -k sets exists", "kvctl -k sets sadd tags red"),
@@ -64,8 +66,8 @@ const SETUP: &[(&str, &str)] = &[
     ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
 ];
 
-/// The examples that are expected to fail here, by their full text, with the exit code and part of
-/// the error message. Every other example must succeed.
+/// The examples that are expected to fail in the test environment. Each entry holds the example's
+/// full text, its exit code and a substring of its error message. Every other example must succeed.
 const FAILURES: &[(&str, u8, &str)] = &[
     ("kvctl edit config/app.json", 9, "NO_TERMINAL"),
     ("EDITOR=nano kvctl edit motd", 9, "NO_TERMINAL"),
@@ -143,7 +145,7 @@ fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
 struct Outcome {
     /// The exit code of the shell.
     status: Option<i32>,
-    /// The exit code of each `kvctl` that it ran.
+    /// The exit code of each `kvctl` process that the shell ran.
     codes: Vec<String>,
     stderr: String,
 }
@@ -156,7 +158,8 @@ impl Outcome {
     }
 }
 
-/// A shell whose commands reach only the test's nodes and write only to the test's directory.
+/// A shell for running examples. Its commands can reach only the test's nodes and write only to the
+/// test's directory.
 struct Shell {
     blank_nodes: Vec<Node>,
     cluster: Cluster,
@@ -197,7 +200,8 @@ impl Shell {
         Outcome { status: output.status.code(), codes, stderr: text(&output.stderr) }
     }
 
-    /// Replaces the addresses, paths and IDs in an example, and shortens benchmarks.
+    /// Rewrites an example for the test environment by substituting its addresses, paths and IDs
+    /// and shortening benchmark runs.
     fn localize(&self, commands: &str) -> String {
         // n4 is not a member yet when it is checked, and has left when the plan is made.
         let mut commands = commands
@@ -224,7 +228,7 @@ impl Shell {
         ];
         let commands =
             replacements.iter().fold(commands, |text, (from, to)| text.replace(from, to));
-        assert!(!commands.contains("10.0."), "{commands} names an unknown host");
+        assert!(!commands.contains("10.0."), "the example refers to an unknown host: {commands}");
         commands
     }
 }

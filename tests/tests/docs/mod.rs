@@ -1,4 +1,4 @@
-//! The examples in the documentation and in `--help`, and the packages.
+//! Tests of the documentation examples, the `--help` examples and the Debian packages.
 
 mod debian;
 mod examples;

@@ -1,9 +1,9 @@
-//! Tests the checkers against a model of a correct store, and against the same model with one
-//! injected bug.
+//! Tests the consistency checkers against a model of a correct store, and against the same model
+//! with one injected bug.
 //!
-//! The model has one key on three replicas that store dotted version sets, with quorums of two.
-//! Messages are delayed or lost, nodes stop responding, and writes are retried. A seed determines
-//! the whole run.
+//! The model has one key on three replicas that store dotted version sets, with read and write
+//! quorums of two. Messages are delayed or lost, nodes stop responding, and writes are retried.
+//! Each run is fully determined by its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tests::check::{self, c4};
@@ -15,7 +15,7 @@ const QUORUM: usize = 2;
 const SESSIONS: usize = 4;
 const STEPS: usize = 250;
 
-/// The number of histories of the correct store, all of which must pass.
+/// The number of histories to generate from the correct store. All of them must pass the checkers.
 const CORRECT_RUNS: u64 = 1_000;
 /// The number of histories to generate for each fault.
 const FAULTY_RUNS: u64 = 200;
@@ -29,9 +29,10 @@ enum Fault {
     AcknowledgesWithoutStoring,
     /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
-    /// A put returns a context that also covers other clients' values on that replica.
+    /// A put returns a context that also covers values that the client has never read.
     ContextCoversUnseenValues,
-    /// A put removes every value on its coordinator, whether covered or not.
+    /// A put removes every value on its coordinator, including values that its context does not
+    /// cover.
     PutReplacesAll,
     /// A read queries only one replica.
     ReadQueriesOneReplica,
@@ -43,7 +44,7 @@ enum Fault {
     RejectedPutIsStored,
     /// A put that timed out is reported as a definite failure.
     TimeoutReportedAsFailure,
-    /// A replica collects a tombstone while other replicas still have values of the key.
+    /// A replica collects a tombstone while other replicas still store values for the key.
     TombstoneCollectedEarly,
     /// A replica loses its copy and its counter, and then reuses dots.
     DotsAreReused,
@@ -51,7 +52,8 @@ enum Fault {
 
 type Clock = BTreeSet<Dot>;
 
-/// A replica's copy of the key. The clock is uncompressed: it is the set of all dots seen.
+/// A replica's copy of the key. Its clock is the explicit set of all dots that the replica has
+/// seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Object {
     clock: Clock,
@@ -71,7 +73,8 @@ impl Object {
         self.clock.extend(&other.clock);
     }
 
-    /// Returns the live values. If a write is stored twice, only its first copy is returned.
+    /// Returns the values that are not tombstones. If a write was stored twice, only its first copy
+    /// is returned.
     fn live_versions(&self) -> Vec<Version> {
         let mut names = BTreeSet::new();
         let live = self.siblings.iter().filter_map(|(dot, value)| Some((*dot, value.clone()?)));
@@ -97,7 +100,7 @@ enum PendingOp {
 struct Write {
     op: usize,
     context: Clock,
-    /// The dot and context of the latest attempt, once a replica has stored it.
+    /// The dot and context of the latest attempt, or `None` until a replica has stored the write.
     stored: Option<(Dot, Clock)>,
     acks: BTreeSet<usize>,
 }
@@ -112,9 +115,9 @@ struct Read {
 
 /// A message in flight to a replica.
 enum Message {
-    /// The replicated object of a write.
+    /// A message that replicates a written object to another replica.
     Merge { to: usize, object: Object, session: usize, dot: Dot },
-    /// A write that arrives after its client has given up.
+    /// A write that reaches its coordinator after the client has timed out.
     Late { to: usize, op: usize, context: Clock },
 }
 
@@ -283,8 +286,8 @@ impl Model {
         Dot { actor: at as u64, counter: self.counters[at] }
     }
 
-    /// Stores a write at one replica and sends it to the others. Returns its dot and the context
-    /// for the client.
+    /// Stores a write on one replica and sends it to the other replicas. Returns the write's dot
+    /// and the context to send to the client.
     fn coordinate(
         &mut self,
         session: usize,
@@ -410,7 +413,8 @@ fn correct_store_has_no_violations() {
         }
     }
     // Guard against a vacuous pass.
-    assert!(acked > 8_000 && unknown > 1_000 && covering > 4_000, "{acked} {unknown} {covering}");
+    assert!(acked > 8_000 && unknown > 1_000 && covering > 4_000, "too few writes to test the checkers: {acked} acknowledged, {unknown} indeterminate, \
+         {covering} with a context");
 }
 
 #[test]
@@ -438,11 +442,12 @@ fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
         assert!(missed.iter().any(|violation| violation.value == value), "seed {seed}: {value}");
         taken += 1;
     }
-    assert!(taken > 50, "{taken}");
+    assert!(taken > 50, "only {taken} histories had an acknowledged value to remove");
 }
 
-/// Runs the model with a fault, and asserts that exactly the listed checkers may report violations,
-/// each in at least the given percentage of runs. The thresholds are half of the measured rates.
+/// Runs the model with a fault, and asserts that each checker in `expected_rates` reports a
+/// violation in at least the given percentage of runs. No other checker may report a violation. The
+/// thresholds are half of the measured detection rates.
 fn assert_detected(fault: Fault, by: &[(&str, u64)]) {
     let mut found_in: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..FAULTY_RUNS {

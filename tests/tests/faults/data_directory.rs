@@ -1,4 +1,4 @@
-//! Corrupt, missing and modified files in the data directory.
+//! Tests how a node handles corrupt, missing and modified files in its data directory.
 
 use proto::client::Client;
 use proto::v1::{DeleteRequest, GetReply, GetRequest, PutRequest};
@@ -15,7 +15,8 @@ fn value(i: usize) -> String {
     format!("needle-{i:04}-{}", "hay".repeat(50))
 }
 
-/// Returns whether a store file contains records. The other files are large and irrelevant here.
+/// Returns whether a store file is a WAL segment or a database file. The other files are large and
+/// contain no records.
 fn has_records(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     name.starts_with("log-") || name.ends_with(".redb")
@@ -90,8 +91,8 @@ fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
     assert!(shown.contains("bad records"), "{shown}");
 }
 
-/// Writes the test keys, and restarts a node with some of its copies corrupted. Returns the number
-/// of corrupt copies.
+/// Writes the test keys, stops a node, corrupts some of its copies on disk, and restarts it.
+/// Returns the number of corrupted copies.
 fn restart_with_corrupt_copies(cluster: &mut Cluster, node: usize) -> usize {
     for i in 0..KEYS {
         let all = cluster.nodes.len().min(3).to_string();
@@ -129,8 +130,9 @@ fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
     }
 }
 
-/// A delete without a context covers the values on its coordinator. The contents of a corrupt copy
-/// are unknown, and a single other replica is not enough to repair it.
+/// A delete without a context removes the values that are stored on its coordinator. A node with a
+/// corrupt copy cannot coordinate such a delete: it does not know which values it had, and one
+/// other replica is not enough to repair the copy.
 #[test]
 fn delete_sent_to_a_corrupt_replica_is_coordinated_by_another() {
     let mut cluster = Cluster::start(3);
@@ -342,8 +344,8 @@ fn df_usage_percent(dir: &Path) -> i64 {
 
 // === compaction ===
 
-/// Starts a single node with a small write buffer, so that writes soon reach its database files,
-/// and connects a client.
+/// Starts a single node and connects a client to it. The node has a small write buffer, so that
+/// writes are flushed to its database files quickly.
 fn start_single_node() -> (Cluster, Client) {
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
@@ -393,7 +395,7 @@ fn compaction_status(cluster: &Cluster) -> serde_json::Value {
     status["data"][0].clone()
 }
 
-/// Returns the names of the temporary files of a compaction.
+/// Lists the temporary files that a compaction has created in the store directory.
 fn compaction_temp_files(store: &Path) -> Vec<String> {
     let names = std::fs::read_dir(store).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());

@@ -1,4 +1,4 @@
-//! Failure detection for nodes that crash, pause or cannot reach each other.
+//! Tests failure detection when nodes crash, pause or cannot reach each other.
 
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, PutRequest};
 use rustix::process::Signal;
@@ -11,8 +11,8 @@ use tests::{eventually, throughout, try_three_times};
 /// The time within which every node must report a failed node as down.
 const DOWN_WITHIN: Duration = Duration::from_secs(5);
 
-/// The time within which a node stops sending requests to an unresponsive peer: one second, plus
-/// half a second for this test to notice.
+/// The time within which a node must stop sending requests to an unresponsive peer. It consists of
+/// the one-second limit and a half-second margin for this test's polling.
 const SKIPPED_WITHIN: Duration = Duration::from_millis(1_500);
 
 /// The time within which every node must report a recovered node as up.
@@ -23,7 +23,7 @@ fn put(key: &str, w: u32) -> PutRequest {
     PutRequest { key, value, w: Some(w), ..Default::default() }
 }
 
-/// Returns node `via`'s view of the cluster.
+/// Fetches the cluster status as seen by the node at index `via`.
 fn view(cluster: &Cluster, via: usize) -> ClusterView {
     let client = cluster.client(via);
     let request = GetClusterRequest::default();
@@ -31,14 +31,14 @@ fn view(cluster: &Cluster, via: usize) -> ClusterView {
     view.unwrap().into_inner()
 }
 
-/// Returns whether node `via` reports node `about` in this state.
+/// Returns whether the node at index `via` reports the node at index `subject` as being in `state`.
 fn reports_state(cluster: &Cluster, via: usize, about: usize, state: NodeState) -> bool {
     let name = &cluster.nodes[about].name;
     view(cluster, via).nodes.iter().any(|node| node.name == *name && node.state() == state)
 }
 
-/// Waits until every node in `by` reports every other node in `about` in this state, and returns
-/// the elapsed time.
+/// Waits until every node in `observers` reports every other node in `subject` as being in `state`.
+/// Returns the elapsed time.
 fn wait_until_seen(cluster: &Cluster, by: &[usize], about: &[usize], state: NodeState) -> Duration {
     let since = Instant::now();
     for (via, about) in pairs(by, about) {
@@ -48,14 +48,15 @@ fn wait_until_seen(cluster: &Cluster, by: &[usize], about: &[usize], state: Node
     since.elapsed()
 }
 
-/// Returns every pair of distinct nodes with the first from `by` and the second from `about`.
+/// Returns every pair of distinct nodes whose first element is in `observers` and whose second
+/// element is in `subject`.
 fn pairs(by: &[usize], about: &[usize]) -> Vec<(usize, usize)> {
     let all = by.iter().flat_map(|via| about.iter().map(move |about| (*via, *about)));
     all.filter(|(via, about)| via != about).collect()
 }
 
-/// Counts, for each pair of nodes, the up and down events that the first has recorded about the
-/// second.
+/// Counts, for each (observer, subject) pair of nodes, the up and down events that the observer has
+/// recorded for the subject.
 fn count_state_changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
     let all: Vec<usize> = (0..cluster.nodes.len()).collect();
     let changes = pairs(&all, &all).into_iter().map(|(via, about)| {
@@ -67,12 +68,13 @@ fn count_state_changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
     changes.collect()
 }
 
-/// Returns an error if `took` is not below `limit`.
+/// Returns an error if `took` reaches or exceeds `limit`.
 fn check_time_limit(what: &str, took: Duration, limit: Duration) -> Result<(), String> {
     if took < limit { Ok(()) } else { Err(format!("{what} after {took:?}")) }
 }
 
-/// Checks that the number of state changes of each pair since `before` matches `expected`.
+/// Checks that each pair of nodes has recorded the `expected` number of state changes since the
+/// snapshot `before`.
 fn check_state_changes(
     cluster: &Cluster,
     before: &[((usize, usize), usize)],
@@ -89,7 +91,8 @@ fn check_state_changes(
     Ok(())
 }
 
-/// Asserts that no node has changed the state of another more than once since `before`.
+/// Asserts that no node has changed its liveness state for any peer more than once since the
+/// snapshot `before`.
 fn assert_no_flapping(cluster: &Cluster, before: &[((usize, usize), usize)]) {
     for ((pair, before), (_, after)) in before.iter().zip(count_state_changes(cluster)) {
         let (via, about) = (pair.0 + 1, pair.1 + 1);
@@ -105,7 +108,8 @@ fn show_node(cluster: &Cluster, via: usize, name: &str) -> Value {
     serde_json::from_slice::<Value>(&shown).unwrap()["data"].clone()
 }
 
-/// Waits until `kvctl nodes show` through node `via` reports the expected peer views of a node.
+/// Waits until `kvctl nodes show`, sent through node `via`, reports the expected liveness of node
+/// `name` as seen by its peers.
 fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
     let mut last = Value::Null;
     eventually(&format!("n{} to show {name} as {expected}", via + 1), || {

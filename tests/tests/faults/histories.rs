@@ -14,8 +14,8 @@ fn run_operations(load: &Load, more: usize) {
     eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
 }
 
-/// Stops the load, checks its history, and checks that enough operations succeeded and none
-/// exceeded its deadline.
+/// Stops the load and asserts that its history is consistent, that enough operations succeeded, and
+/// that no operation exceeded its deadline.
 fn stop_and_check(cluster: &Cluster, load: Load) -> Summary {
     let history = load.stop_and_read_all(3);
     check::assert_consistent(&history, cluster.dir());

@@ -1,4 +1,5 @@
-//! Injected faults: full disks, failing system calls, torn writes, power cuts and wrong clocks.
+//! Tests with injected faults: full disks, failing system calls, torn writes, power loss and clock
+//! skew.
 
 use proto::error::detail;
 use proto::v1::{ErrorCode, GetRequest, Outcome, PutRequest};
@@ -14,15 +15,16 @@ use tests::ledger::Ledger;
 use tests::process::{Cluster, run, run_ok, text};
 use tonic::{Code, Status};
 
-/// Asserts that node `position` returns every acknowledged write, and no value that was never
-/// written.
+/// Asserts that reads through the node at index `position` return every acknowledged write, and
+/// never return a value that was not written.
 fn assert_nothing_lost(cluster: &Cluster, position: usize, r: Option<u32>, ledger: &Ledger) {
     let client = cluster.client(position);
     let lost = cluster.block_on(ledger.find_lost_writes(&client, r));
     assert!(lost.is_empty(), "lost: {lost:#?}");
 }
 
-/// Asserts that writes that hit a disk error report its cause and an unknown outcome.
+/// Asserts that each failed write reports an unknown outcome and names the disk error that caused
+/// it.
 fn assert_unknown_outcome(failed: &[Status], why: &str) {
     for status in failed {
         // An error without a detail means that the connection closed when the node exited.
@@ -260,8 +262,8 @@ fn start_on_disk(disk: &Mount) -> Cluster {
     })
 }
 
-/// Writes until `writes` more writes are acknowledged, and then cuts the power. Returns after the
-/// node has exited and the disk is remounted.
+/// Writes until `writes` additional writes are acknowledged, and then simulates a power loss.
+/// Returns after the node has exited and the disk has been remounted.
 fn cut_power_after(writes: usize, cluster: &mut Cluster, disk: &Mount, ledger: &mut Ledger) {
     let client = cluster.client(0);
     let acknowledged = ledger.acknowledged();

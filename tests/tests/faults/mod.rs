@@ -1,4 +1,4 @@
-//! Node, network, disk and clock faults.
+//! System tests that inject node, network, disk and clock faults.
 
 mod checkers;
 mod data_directory;

@@ -1,4 +1,4 @@
-//! The private network that other tests use to cut links and drop packets.
+//! Tests the private network harness, which other tests use to cut links and drop packets.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -9,7 +9,7 @@ use tests::net::{host, with_private_network};
 fn count_delivered(from: usize, to: usize, count: usize) -> usize {
     let sender = UdpSocket::bind((host(from), 0)).expect("failed to bind the sender");
     let receiver = UdpSocket::bind((host(to), 0)).expect("failed to bind the receiver");
-    let address = receiver.local_addr().expect("the receiver is bound");
+    let address = receiver.local_addr().expect("failed to get the receiver's address");
     receiver
         .set_read_timeout(Some(Duration::from_millis(50)))
         .expect("failed to set the read timeout");

@@ -17,13 +17,14 @@ use tests::random_bytes;
 
 pub use tests::process::memory_kib;
 
-/// The number of concurrent puts during a fill.
+/// The number of concurrent puts while loading the initial data.
 const FILL_CONCURRENCY: usize = 64;
 
-/// The timeout of a put during a fill. A fill is limited by the disks, so puts may have to wait.
+/// The put timeout while loading the initial data. Loading is disk-bound, so puts may be queued for
+/// a long time.
 const FILL_TIMEOUT_MS: u32 = 60_000;
 
-/// Returns the key with this number.
+/// Returns the benchmark key with index `i`.
 pub fn key(i: u64) -> Bytes {
     format!("user:{i:019}").into()
 }
@@ -46,12 +47,12 @@ pub fn fill(cluster: &Cluster, clients: &[Client], keys: Range<u64>, bytes: usiz
                     }
                     let (key, value, timeout_ms) = (key(i), value.clone(), FILL_TIMEOUT_MS);
                     let put = PutRequest { key, value, timeout_ms, ..Default::default() };
-                    kv.put(put).await.expect("a put failed during the fill");
+                    kv.put(put).await.expect("a put failed while loading the initial data");
                 }
             })
         };
         for worker in (0..FILL_CONCURRENCY).map(worker).collect::<Vec<_>>() {
-            worker.await.expect("a fill worker panicked");
+            worker.await.expect("a data loading worker panicked");
         }
     });
 }
@@ -76,7 +77,7 @@ impl ResourceUsage {
         let mut sum = Self::default();
         for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
             let io =
-                std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process is running");
+                std::fs::read_to_string(format!("/proc/{pid}/io")).expect("failed to read the process I/O statistics from /proc");
             let bytes = |name: &str| {
                 let bytes =
                     io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
@@ -90,11 +91,11 @@ impl ResourceUsage {
     }
 }
 
-/// One row of a benchmark table, while it is being measured.
+/// An in-progress measurement that produces one row of a benchmark table.
 ///
-/// Two measurements that are compared alternate in short rounds, because the speed of a shared
-/// machine varies by a third within seconds. Work that the nodes do between their rounds is
-/// included, minus the usage of idle nodes.
+/// When two measurements are compared, they alternate in short rounds, because the speed of a
+/// shared machine can vary by a third within seconds. Background work that the nodes do between
+/// rounds is included, after subtracting the baseline usage of idle nodes.
 pub struct Measurement<'a> {
     cluster: &'a Cluster,
     before: ResourceUsage,
@@ -123,8 +124,8 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    /// Starts measuring two clusters that will alternate, after they have finished their deferred
-    /// work.
+    /// Waits for two clusters to finish their background work, and then starts a measurement for
+    /// each. The two measurements are meant to run in alternating rounds.
     pub fn start_both(both: [&'a Cluster; 2]) -> [Self; 2] {
         const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
         both.into_iter().for_each(settle);
@@ -138,15 +139,15 @@ impl<'a> Measurement<'a> {
     }
 
     /// Prints the rows for the small and the large data set, and the ratio of their CPU time.
-    /// Deferred work is completed first and included.
+    /// Pending background work is completed first, and its cost is included.
     pub fn print_both([few, many]: [Self; 2], what: &str) {
         [few.cluster, many.cluster].into_iter().for_each(settle);
         let few = few.print(&format!("{what}, 10% of the keys"));
         println!("    {:.2} times the CPU time", many.print(&format!("{what}, all keys")) / few);
     }
 
-    /// Runs one round, in which `work` writes or reads `keys` keys and returns each request's
-    /// latency in microseconds.
+    /// Runs one measurement round. `work` must write or read `keys` keys, and return the latency of
+    /// each request in microseconds.
     pub fn run_round(&mut self, keys: u64, work: impl FnOnce() -> Vec<u64>) {
         let started = Instant::now();
         self.latencies_us.extend(work());
@@ -175,8 +176,8 @@ impl<'a> Measurement<'a> {
     }
 }
 
-/// Makes the nodes finish their deferred work, and waits up to two minutes for a second in which
-/// they are nearly idle.
+/// Triggers the nodes' pending background work, and waits up to two minutes until they have been
+/// nearly idle for one second.
 pub fn settle(cluster: &Cluster) {
     const QUIET_US: u64 = 50_000;
     run_ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
@@ -190,12 +191,12 @@ pub fn settle(cluster: &Cluster) {
     println!("the nodes are still busy after two minutes");
 }
 
-/// Reads the nodes' files whose names have this prefix into the page cache, as far as memory
-/// allows. They may have been evicted since they were written, in which case requests would measure
-/// the disk.
+/// Loads the store files whose names start with `prefix` into the page cache, as far as memory
+/// allows. Otherwise, files that were evicted after being written would make the benchmark measure
+/// disk speed.
 ///
 /// # Panics
-/// If a file cannot be read.
+/// Panics if a file cannot be read.
 pub fn warm(cluster: &Cluster, prefix: &str) {
     let mut piece = vec![0; 2 << 20];
     for mut file in files(cluster, prefix) {
@@ -232,8 +233,8 @@ pub fn programs() -> Vec<PathBuf> {
     [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
 }
 
-/// Returns quantile `q` (0 to 1) of sorted microsecond latencies, in milliseconds. Returns NaN if
-/// there are none.
+/// Returns quantile `q` (0 to 1) of the latencies in `sorted_us`, converted from microseconds to
+/// milliseconds. Returns NaN if the slice is empty.
 pub fn quantile_ms(sorted_us: &[u64], q: f64) -> f64 {
     let at = (sorted_us.len().saturating_sub(1) as f64 * q) as usize;
     sorted_us.get(at).map_or(f64::NAN, |us| *us as f64 / 1000.0)
@@ -245,11 +246,12 @@ pub fn quantile_ms(sorted_us: &[u64], q: f64) -> f64 {
 /// If the value is not a number.
 pub fn number_from_env(name: &str, or: u64) -> u64 {
     let given = std::env::var(name).ok();
-    given.map_or(or, |given| given.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
+    given.map_or(or, |given| given.parse().unwrap_or_else(|_| panic!("invalid value for {name}: expected an unsigned integer")))
 }
 
-/// Pins the nodes to the first core and this process to the others. Otherwise the load generator
-/// would take CPU time from the nodes and measure its own delays. Prints whether pinning succeeded.
+/// Pins the nodes to the first core and this process to the remaining cores, and prints whether
+/// that succeeded. Without pinning, the load generator would compete with the nodes for CPU time,
+/// and its own delays would distort the results.
 pub fn pin_to_separate_cores(nodes: &[u32]) {
     let pin = |cores: &str, pid: u32| {
         let pinned = Command::new("taskset").args(["-acp", cores, &pid.to_string()]).output();
@@ -271,9 +273,9 @@ pub fn pin_to_separate_cores(nodes: &[u32]) {
 /// If the process has exited.
 pub fn cpu_us(pid: u32) -> u64 {
     let stat =
-        std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("failed to read the process statistics from /proc");
     // Fields 14 and 15, which follow the command name, are user and system time.
-    let after_name = stat.rsplit_once(')').expect("the command name is in parentheses").1;
+    let after_name = stat.rsplit_once(')').expect("invalid /proc stat line: expected the command name in parentheses").1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     ticks_to_us(fields[11]) + ticks_to_us(fields[12])
 }

@@ -16,11 +16,11 @@ pub(crate) enum Connection {
     Kvd(Box<Transport>),
     /// etcd, over gRPC.
     Etcd(Grpc<Channel>),
-    /// The masters of a Redis Cluster, in the order of their slots.
+    /// Connections to the three masters of a Redis Cluster, in hash slot order.
     Redis([TcpStream; 3]),
 }
 
-/// `etcdserverpb.PutRequest`.
+/// The subset of etcd's `etcdserverpb.PutRequest` message that the benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdPut {
     #[prost(bytes = "bytes", tag = "1")]
@@ -36,7 +36,8 @@ struct EtcdGet {
     key: Bytes,
 }
 
-/// The key count of an etcd response. It is used to decode both put and range responses.
+/// A minimal etcd response that decodes only the key count. It is used for both put and range
+/// responses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdResponse {
     #[prost(int64, tag = "4")]
@@ -66,8 +67,8 @@ impl Connection {
         Self::Redis([connect(0).await, connect(1).await, connect(2).await])
     }
 
-    /// Overwrites the value that `context` covers, and waits until two copies are on disk. For
-    /// Redis, it waits until one copy is on disk and a replica has received it.
+    /// Overwrites the value that `context` covers. With kvd and etcd, waits until two copies are on
+    /// disk. With Redis, waits until the master has synced the value and a replica has received it.
     pub(crate) async fn put(&mut self, key: &str, value: &Bytes, context: &mut Bytes) {
         match self {
             Self::Kvd(transport) => {
@@ -135,7 +136,7 @@ async fn call_etcd(
     answer.expect("the etcd request failed").into_inner()
 }
 
-/// Sends a command to Redis and reads the response, which has a known length unless it is an error.
+/// Sends a command to Redis and reads either `length` bytes of response or an error line.
 async fn call_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8> {
     master.write_all(ask).await.expect("failed to write to Redis");
     let mut answer = Vec::with_capacity(length);

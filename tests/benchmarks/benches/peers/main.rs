@@ -41,7 +41,7 @@ const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// The number of keys per client.
 const KEYS: usize = 100;
 
-/// One store with its clients.
+/// A store under test, with its server processes and its clients.
 struct Store {
     name: String,
     pids: Vec<u32>,

@@ -49,7 +49,7 @@ fn is_installed(name: &str) -> bool {
 }
 
 fn port(address: &str) -> &str {
-    address.rsplit_once(':').expect("an address has a port").1
+    address.rsplit_once(':').expect("the address has no port").1
 }
 
 /// Starts three etcd members with default settings. Returns `None` if `etcd` is not installed.
