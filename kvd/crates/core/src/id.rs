@@ -46,9 +46,9 @@ name_128! {
     Uid
 }
 name_128! {
-    /// Identifies a period in which a node has not lost any state. A new incarnation begins when
-    /// the data directory is new or the last shutdown was unclean. It invalidates every actor
-    /// created in an earlier incarnation.
+    /// The ID of an incarnation: a period during which a node has not lost any state. A new
+    /// incarnation begins when the data directory is new or the last shutdown was unclean. Starting
+    /// one invalidates every actor created in an earlier incarnation.
     Incarnation
 }
 name_128! {
@@ -65,37 +65,39 @@ name_128! {
     RequestId
 }
 
-/// The ID of a keyspace. It is derived from the name, so that keyspaces created with the same name
-/// on both sides of a network partition are one keyspace, and records need no renumbering when the
-/// partition heals.
+/// The ID of a keyspace. The ID is derived from the keyspace name. If the same name is created on
+/// both sides of a network partition, both sides therefore assign the same ID, and no records have
+/// to be rewritten when the partition heals.
 ///
 /// The ID also encodes the key group separator, if any, and whether the keyspace is linearizable. A
-/// key and its keyspace ID therefore determine the key's placement and type, even on a node that
-/// does not know the keyspace yet.
+/// node can therefore determine a key's placement and type from the key and its keyspace ID, even
+/// before it has received the keyspace definition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyspaceId(pub u64);
 
-/// The markers "grp" and "cas", which begin the last four bytes of a marked keyspace ID. The final
-/// byte is the separator, or 0. One unmarked ID in millions matches this pattern by chance; such an
-/// ID is never assigned to a keyspace.
+/// Markers (ASCII "grp" and "cas") that identify the ID of a grouped or linearizable keyspace. The
+/// last four bytes of such an ID are the marker followed by the separator, or by 0 if there is
+/// none. The hash of a plain keyspace name matches this pattern with a probability of one in
+/// several million; such an ID is never assigned.
 const GROUPED_MARKER: u64 = 0x67_7270;
 const LINEARIZABLE_MARKER: u64 = 0x63_6173;
 
 impl KeyspaceId {
-    /// Returns the ID of a plain keyspace: the first eight bytes of MD5(`name`).
+    /// Returns the ID of a keyspace that is neither grouped nor linearizable. The ID is the first
+    /// eight bytes of MD5(`name`).
     pub fn from_name(name: &str) -> Self {
         Self((proto_base::token::Token::of(name.as_bytes()).0 >> 64) as u64)
     }
 
-    /// Returns the ID of a keyspace that has key groups ending in `separator`, is linearizable, or
-    /// both. The ID is the first four bytes of MD5(`name`), followed by the marker and the
-    /// separator.
+    /// Returns the ID of a grouped or linearizable keyspace. The ID consists of the first four
+    /// bytes of MD5(`name`), the marker and the key group separator.
     pub fn with_marker(name: &str, separator: Option<u8>, is_linearizable: bool) -> Self {
         let mark = if is_linearizable { LINEARIZABLE_MARKER } else { GROUPED_MARKER };
         Self(Self::from_name(name).0 >> 32 << 32 | mark << 8 | u64::from(separator.unwrap_or(0)))
     }
 
-    /// Returns the byte that ends the group prefix of each key, if the keyspace has key groups.
+    /// Returns the separator byte that terminates a key's group prefix, or `None` if the keyspace
+    /// does not use key groups.
     pub fn separator(self) -> Option<u8> {
         let [.., separator] = self.0.to_be_bytes();
         let is_marked = self.marker() == GROUPED_MARKER || self.marker() == LINEARIZABLE_MARKER;

@@ -54,7 +54,8 @@ impl Key {
     }
 }
 
-/// Returns the key group of a key or key prefix: its bytes up to and including the first separator.
+/// Returns the group prefix of `key`: the bytes up to and including the first separator. Returns
+/// `None` if the keyspace does not use key groups or `key` contains no separator.
 pub fn group(keyspace: KeyspaceId, key: &[u8]) -> Option<&[u8]> {
     let separator = keyspace.separator()?;
     let end = key.iter().position(|byte| *byte == separator)?;

@@ -1,20 +1,21 @@
-//! The daemon's decisions as pure functions and state machines: which node holds a key, which version
-//! supersedes another, when a quorum is met and what to repair.
+//! The daemon's decision logic, implemented as pure functions and state machines. This crate
+//! determines which nodes store a key, which version supersedes another, when a quorum is met and
+//! which replicas need repair.
 //!
-//! **Invariant: this crate does not read a clock or a random source, perform I/O, wait, or depend on
-//! the order of a hash map.** Time, randomness and replies are arguments, and the next step is a
-//! return value. The crate has no async runtime among its dependencies, and the lints below ban the
-//! impure parts of the standard library.
+//! **Invariant: this crate does not read a clock or a random source, perform I/O, wait, or depend
+//! on the order of a hash map.** Time, randomness and replies are passed in as arguments, and the
+//! next step is the return value. The crate does not depend on an async runtime, and the lints
+//! below ban the impure parts of the standard library.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`id`] | Node, cluster and request identifiers |
 //! | [`key`] | Keys and their limits |
-//! | [`value`] | Stored values, compressed or not |
+//! | [`value`] | Stored values and their compression |
 //! | [`small_map`] | Maps and sets with few entries |
 //! | [`version`] | Version vectors, causal contexts and objects |
 //! | [`placement`] | Layouts, the planner and preference lists |
-//! | [`quorum`] | The state machines of reads, writes and scans |
+//! | [`quorum`] | The read, write and scan state machines |
 //! | [`paxos`] | Consensus for linearizable keyspaces |
 //! | [`membership`] | Gossip, liveness and feature gates |
 //! | [`repair`] | Anti-entropy, corrupt copies and tombstone collection |

@@ -1,13 +1,13 @@
-//! Computes the lag of each replica of a partition from the per-arc hint counts that all nodes
-//! report.
+//! Computes the replication lag of each replica of a partition. The input is the hint counts that
+//! every node reports for each arc (fixed-size segment) of the ring.
 
 use crate::health::lag::{HintStats, LagReport, SyncStatus, earlier, sync_status_by_peer};
 use crate::id::Uid;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// Hints are counted in 2^`ARC_BITS` equal arcs of the ring, regardless of the number of
-/// partitions.
+/// The base-2 logarithm of the number of equal arcs into which the ring is divided for counting
+/// hints. The number of arcs is independent of the number of partitions.
 pub const ARC_BITS: u32 = 10;
 
 /// The hint statistics that one node reports, by target node and arc.
@@ -24,23 +24,26 @@ pub struct MemberReport {
     pub report: Option<(LagReport, HintsByArc)>,
 }
 
-/// The known lag of one replica in one partition.
+/// The replication lag of one replica of a partition, as far as it can be determined from the
+/// members' reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaLag {
-    /// The earliest time since which writes may be missing, in Unix milliseconds; 0 if there are no
-    /// hints for the replica.
+    /// The time from which the replica may be missing writes, in Unix milliseconds; 0 if no hints
+    /// are pending for the replica.
     pub since_ms: u64,
     /// The number of hints pending for the replica.
     pub keys: u64,
     /// The total size of the pending hints, in bytes.
     pub bytes: u64,
-    /// Whether the counts are complete. If not, they are a lower bound.
+    /// Whether the hint counts account for all missing writes. If `false`, the counts are a lower
+    /// bound.
     pub is_complete: bool,
-    /// The oldest of the times at which anti-entropy last found this replica in sync with each
-    /// other replica of the partition. `None` if that time is unknown for any of them.
+    /// The time at which this replica was last verified to be in sync with the partition's other
+    /// replicas, in Unix milliseconds. Anti-entropy verifies each pair separately, so the oldest of
+    /// the pairwise times is used. `None` if any pair has not been verified.
     pub checked_at_ms: Option<u64>,
-    /// The number of keys that anti-entropy with those replicas left divergent, anywhere on the
-    /// ring.
+    /// The number of keys, across the whole ring, that still diverge after anti-entropy with the
+    /// partition's other replicas.
     pub differing: u64,
 }
 
@@ -53,7 +56,7 @@ pub struct PartitionLags<'a> {
 }
 
 impl<'a> PartitionLags<'a> {
-    /// Combines the members' reports.
+    /// Builds the lag index from the reports of all members.
     pub fn new(asked: &'a [MemberReport]) -> Self {
         let report: Vec<_> = asked
             .iter()
@@ -66,9 +69,9 @@ impl<'a> PartitionLags<'a> {
         Self { reports: asked, checks }
     }
 
-    /// Returns the lag of `target` in `partition`, which is one of 2^`bits` partitions and is
-    /// stored on `replicas`. If partitions are smaller than arcs, an arc's lag is counted in each
-    /// of its partitions.
+    /// Returns the replication lag of `target` in `partition`. The ring has 2^`bits` partitions,
+    /// and `replicas` lists the nodes that store this one. If an arc spans several partitions, the
+    /// arc's lag is attributed to each of them.
     pub fn lag(&self, target: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { is_complete: true, ..ReplicaLag::default() };
         for asked in self.reports.iter().filter(|asked| asked.node != target) {
@@ -100,7 +103,7 @@ impl<'a> PartitionLags<'a> {
     }
 }
 
-/// Returns the arcs that overlap a partition.
+/// Returns the range of arcs that overlap `partition` on a ring with 2^`bits` partitions.
 fn overlapping_arcs(partition: u32, bits: u32) -> RangeInclusive<u16> {
     let (first, last) = match bits <= ARC_BITS {
         true => {

@@ -1,12 +1,12 @@
 //! Predicts which requests a partition can serve, given the state of the nodes.
 //!
-//! This module restates as counts the rules by which `read` and `write` succeed, and by which the
-//! coordinator's `get` and `put` choose replicas. Everything reported to operators about
-//! availability is derived from it: the health summary, which nodes are safe to stop, and the fault
-//! tolerance of a quorum setting.
+//! The prediction counts available replicas. It mirrors the success conditions of the `read` and
+//! `write` state machines, and the replica selection in the coordinator's `get` and `put`. All
+//! availability information shown to operators is derived from this module: the health summary,
+//! which nodes are safe to stop, and the fault tolerance of a quorum setting.
 //!
-//! The model assumes that a client retries on another node if a node rejects the request for a
-//! local reason: it is drained, or its disk is full.
+//! The model assumes that a client retries on another node if a node rejects the request because it
+//! is drained or its disk is full.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 pub struct NodeStates {
     /// The nodes that are up.
     pub up: BTreeSet<Uid>,
-    /// The nodes that are up and count toward read quorums, because they have not lost data or are
-    /// in sync again.
+    /// The nodes that are up and count toward read quorums. A node that lost data is excluded until
+    /// it is back in sync.
     pub read_eligible: BTreeSet<Uid>,
-    /// The nodes whose disks are full. They reject puts.
+    /// The nodes that reject puts because their disks are full.
     pub full: BTreeSet<Uid>,
     /// The drained nodes. They reject client requests but remain replicas.
     pub drained: BTreeSet<Uid>,
@@ -40,7 +40,7 @@ pub struct NodeStatesView<'a> {
 }
 
 impl<'a> NodeStatesView<'a> {
-    /// Creates a view of the actual node states.
+    /// Creates a view of the node states with no node additionally treated as down.
     pub fn new(present: &'a NodeStates) -> Self {
         let serving = present.up.iter().filter(|uid| !present.drained.contains(uid)).count();
         Self { states: present, stopped: None, serving: serving as i32 }
@@ -82,10 +82,10 @@ impl<'a> NodeStatesView<'a> {
 /// The availability of one request type (gets or puts) in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestAvailability {
-    /// Whether some requests fail.
+    /// Whether at least some requests of this type fail.
     pub fail: bool,
-    /// The number of available replicas beyond the quorum. If it is negative, fallbacks must make
-    /// up the difference or requests fail.
+    /// The number of available replicas in excess of the quorum. A negative value means that
+    /// requests fail unless fallbacks cover the shortfall.
     pub spare: i32,
 }
 
@@ -93,9 +93,11 @@ pub struct RequestAvailability {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartitionAvailability {
     /// The availability of gets for existing keys. In a strict keyspace with fewer than W replicas
-    /// up, a get can also fail if the key's copies diverge; puts fail in that case too.
+    /// up, a get can also fail if the key's copies diverge. That case is not reflected here, but it
+    /// is reported under `puts`, because puts fail too.
     pub gets: RequestAvailability,
-    /// The availability of puts. Unlike puts, deletes are also accepted by nodes with full disks.
+    /// The availability of puts. Deletes can be more available, because nodes with full disks still
+    /// accept them.
     pub puts: RequestAvailability,
 }
 
@@ -105,12 +107,13 @@ impl PartitionAvailability {
         self.gets.fail || self.puts.fail
     }
 
-    /// Returns whether the available replicas, without fallbacks, are fewer than R or W.
+    /// Returns whether fewer than R or W primary replicas are available. Fallbacks are not counted.
     pub fn is_below_quorum(&self) -> bool {
         self.spare() < 0
     }
 
-    /// Returns the number of available replicas beyond those that R and W require.
+    /// Returns the number of available replicas in excess of the read or write quorum, whichever is
+    /// smaller.
     pub fn spare(&self) -> i32 {
         self.gets.spare.min(self.puts.spare)
     }
@@ -128,8 +131,8 @@ pub struct Partition<'a> {
     replica_sets: ReplicaSets,
 }
 
-/// Returns the partitions of a keyspace in ring order. `keyspace` is the definition from the newest
-/// layout, optionally with a different R, W or mode.
+/// Returns an iterator over the partitions of a keyspace, in ring order. `keyspace` is the
+/// definition from the newest layout, optionally with a different R, W or mode.
 pub fn partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
@@ -139,7 +142,8 @@ pub fn partitions<'a>(
 }
 
 impl<'a> Partition<'a> {
-    /// Creates the model of `partition`, which is one of 2^[`History::partition_bits`] partitions.
+    /// Creates the availability model for `partition`. The ring has 2^[`History::partition_bits`]
+    /// partitions.
     fn new(history: &'a History, keyspace: &Keyspace, partition: u32) -> Self {
         let (id, head) = (keyspace.id(), history.head());
         let token = Token::range(partition, history.partition_bits()).0;
@@ -223,8 +227,8 @@ impl<'a> Partition<'a> {
         RequestAvailability { fail, spare }
     }
 
-    /// Returns how many non-replicas store a put when no replica is up, whichever of them
-    /// coordinates it.
+    /// Returns the number of non-replica nodes that are guaranteed to store a put when all replicas
+    /// are down, regardless of which node coordinates the put.
     fn copies_without_replicas(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let fallback_nodes = self.fallbacks();
         let stored = count(&fallback_nodes, |uid| nodes.accepts_puts(uid));
@@ -235,9 +239,9 @@ impl<'a> Partition<'a> {
         }
     }
 
-    /// Returns whether every replica set reaches W with the given number of fallbacks. Fallbacks
-    /// replace the first replicas in the preference list that do not accept the put. That order
-    /// depends on the key, so every rotation is checked.
+    /// Returns whether every replica set reaches its write quorum with the given number of
+    /// fallbacks. Fallbacks are assigned to unavailable replicas in preference-list order. Because
+    /// the order depends on the key, every rotation of the list is checked.
     fn reaches_quorum_with(&self, nodes: &NodeStatesView<'_>, fallbacks: i32) -> bool {
         let ReplicaSets { write, primaries: homes, .. } = &self.replica_sets;
         let turning = write[0].members.len();
@@ -267,8 +271,8 @@ impl<'a> Partition<'a> {
         preference::fallbacks_for(head, self.keyspace, self.token, &self.replica_sets.primaries)
     }
 
-    /// Returns how many more arbitrary nodes can go down without any get failing, and the same
-    /// number for puts. During rebalancing, the numbers are lower bounds.
+    /// Returns the number of additional node failures that gets and puts can tolerate, as `(gets,
+    /// puts)`. During rebalancing, both numbers are lower bounds.
     pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
         let PartitionAvailability { gets, puts } = self.availability(nodes);
         let most = |answers: RequestAvailability, with_fallbacks: &dyn Fn() -> i32| match self.mode
@@ -330,7 +334,7 @@ fn count(uids: &[Uid], predicate: impl Fn(Uid) -> bool) -> i32 {
     uids.iter().filter(|uid| predicate(**uid)).count() as i32
 }
 
-/// Returns how many members of `set` satisfy `predicate`, minus the set's write quorum.
+/// Returns the number of members of `set` that satisfy `predicate`, minus the set's write quorum.
 fn quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i32 {
     count(&set.members, predicate) - i32::from(set.needed)
 }
@@ -433,8 +437,8 @@ mod tests {
             Some(ends.any(|step| step == WriteStep::Respond))
         }
 
-        /// Sends a get to node `at` and returns whether it succeeds when the key is stored on
-        /// `holders`.
+        /// Sends a get to node `at` for a key that is stored on `holders`, and returns whether the
+        /// get succeeds.
         fn get(&self, at: Uid, holders: &BTreeSet<Uid>) -> bool {
             let replica_sets = self.replica_sets();
             let own = (self.keyspace.r, self.keyspace.w);
@@ -484,8 +488,8 @@ mod tests {
         Object::from_parts(clock, [(dot, record)])
     }
 
-    /// Clusters with various sizes and values of N. The last ones are in the middle of adding a
-    /// node.
+    /// Layout histories for clusters of various sizes and replication factors. The histories at the
+    /// end of the list have a node join in progress.
     static HISTORIES: LazyLock<Vec<History>> = LazyLock::new(|| {
         let settled = [(1, 1), (2, 2), (3, 3), (4, 2), (5, 3), (6, 1), (7, 5), (24, 3)];
         let first = |(nodes, n): (usize, u8)| {
@@ -527,8 +531,8 @@ mod tests {
             Partition::new(self.history(), &self.keyspace, self.partition)
         }
 
-        /// Runs requests through every node and every rotation of the replicas. Returns whether any
-        /// get failed and whether any put failed.
+        /// Sends requests to every node, for every rotation of the preference list. Returns whether
+        /// any get failed and whether any put failed.
         fn run_requests(&self) -> (bool, bool) {
             let Self { keyspace, states: present, .. } = self;
             let (mut gets_fail, mut puts_fail) = (false, false);
@@ -555,7 +559,7 @@ mod tests {
         }
     }
 
-    /// Generates states that range from a healthy cluster to one with almost all nodes down.
+    /// Generates scenarios that range from a healthy cluster to one with almost all nodes down.
     fn scenarios() -> impl Strategy<Value = Scenario> {
         let odds = prop::collection::vec(prop::array::uniform4(0u8..10), 25);
         let quorum = (1u8..=5, 1u8..=5, any::<bool>());
@@ -617,8 +621,8 @@ mod tests {
             let predicted = partition.fault_tolerance(&NodeStatesView::new(present));
             for (predicted, fewest) in [(predicted.0, gets), (predicted.1, puts)] {
                 let most = fewest.saturating_sub(1);
-                prop_assert!(usize::from(predicted) <= most, "{} of {}", predicted, most);
-                prop_assert!(!is_exact || usize::from(predicted) == most, "{} of {}", predicted, most);
+                prop_assert!(usize::from(predicted) <= most, "predicted tolerance {}, actual tolerance {}", predicted, most);
+                prop_assert!(!is_exact || usize::from(predicted) == most, "predicted tolerance {}, actual tolerance {}", predicted, most);
             }
         }
     }

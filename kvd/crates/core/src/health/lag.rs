@@ -11,25 +11,26 @@ pub struct HintStats {
     pub keys: u64,
     /// The total size of the hints, in bytes.
     pub bytes: u64,
-    /// A lower bound on the creation time of the hints, in Unix milliseconds; 0 if there are no
-    /// hints.
+    /// A lower bound on the creation time of the oldest hint, in Unix milliseconds; 0 if there are
+    /// no hints.
     pub since_ms: u64,
-    /// Whether the target missed more writes than the hints cover, because hint storage was full or
-    /// hints were dropped.
+    /// Whether the target node missed writes for which no hint exists, because hint storage was
+    /// full or hints were dropped.
     pub overflowed: bool,
-    /// The time of the last overflow, in Unix milliseconds.
+    /// The time at which hint storage last overflowed, in Unix milliseconds.
     pub overflowed_at_ms: u64,
 }
 
 /// The latest anti-entropy results for a pair of nodes, as reported by one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncStatus {
-    /// The last time the two nodes were found or brought fully in sync, in Unix milliseconds.
-    /// `None` if that has not happened since the reporting node started.
+    /// The time at which anti-entropy last left the two nodes fully in sync, in Unix milliseconds.
+    /// `None` if no round has done so since the reporting node started.
     pub matched_at_ms: Option<u64>,
-    /// The number of divergent keys that the last round could not repair.
+    /// The number of divergent keys that the last anti-entropy round could not repair.
     pub differing: u64,
-    /// The time the last round ended, in Unix milliseconds; 0 if no round has ended.
+    /// The time at which the last anti-entropy round ended, in Unix milliseconds; 0 if no round has
+    /// ended.
     pub tried_at_ms: u64,
 }
 
@@ -38,30 +39,29 @@ pub struct SyncStatus {
 pub struct LagReport {
     /// The pending hints, by target node.
     pub hints: BTreeMap<Uid, HintStats>,
-    /// The anti-entropy status, with an entry for every node that shares a partition with the
-    /// reporter.
+    /// The anti-entropy status for each node that shares a partition with the reporting node.
     pub sync_status: BTreeMap<Uid, SyncStatus>,
 }
 
 /// The known replication lag of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lag {
-    /// The earliest time since which writes may be missing, in Unix milliseconds; 0 if no writes
-    /// are known to be missing.
+    /// The time from which the node may be missing writes, in Unix milliseconds; 0 if no writes are
+    /// known to be missing.
     pub since_ms: u64,
     /// The number of hints pending for the node. A key is counted once for each node that holds a
     /// hint for it.
     pub keys: u64,
     /// The total size of the pending hints, in bytes.
     pub bytes: u64,
-    /// Whether more writes are missing than the hints cover.
+    /// Whether the node is also missing writes for which no hint exists.
     pub exceeds_hints: bool,
-    /// The names of the nodes that have not reported recently. Unless this list is empty, a lag of
-    /// zero means that the lag is unknown.
+    /// The names of the nodes that have not reported recently. If this list is not empty, a lag of
+    /// zero does not prove that the node is up to date.
     pub unresponsive: Vec<String>,
-    /// The oldest of the times at which anti-entropy last found this node in sync with each node it
-    /// shares partitions with, in Unix milliseconds. `None` if that time is unknown for any of
-    /// them.
+    /// The time at which this node was last verified to be in sync with all nodes that share its
+    /// partitions, in Unix milliseconds. Anti-entropy verifies each pair separately, so the oldest
+    /// of the pairwise times is used. `None` if any pair has not been verified.
     pub checked_at_ms: Option<u64>,
     /// The number of divergent keys that anti-entropy could not repair.
     pub differing: u64,
@@ -100,9 +100,9 @@ pub fn estimate(target: Uid, reported: &[(Uid, String, Option<LagReport>)]) -> L
     lag
 }
 
-/// Returns the anti-entropy status between `target` and each node it shares partitions with. Both
-/// nodes of a pair run rounds, so this takes the later match time and the divergent key count of
-/// the later round.
+/// Returns the anti-entropy status between `target` and each node that shares a partition with it.
+/// Either node of a pair can run a round, so the two reports are merged: the result has the more
+/// recent in-sync time, and the divergent key count from the more recent round.
 pub(super) fn sync_status_by_peer(
     target: Uid,
     reported: &[(Uid, String, Option<LagReport>)],
@@ -132,24 +132,25 @@ pub(super) fn sync_status_by_peer(
 pub struct DataGap {
     /// The kind of evidence.
     pub evidence: Evidence,
-    /// The last time the two replicas were in sync, in Unix milliseconds. `None` if that has not
-    /// happened since they started.
+    /// The time at which the two replicas were last in sync, in Unix milliseconds. `None` if they
+    /// have not been in sync since they started.
     pub matched_at_ms: Option<u64>,
 }
 
 /// The reason to believe that one replica lacks data that another has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Evidence {
-    /// The other replica held hints for this one, or dropped some.
+    /// The source replica held or dropped hints for the target replica.
     Hints,
-    /// Anti-entropy between the two replicas left divergent keys.
+    /// Some keys still diverged after anti-entropy between the two replicas.
     Divergence,
-    /// No live node has a report from the other replica, so missing data cannot be ruled out.
+    /// No live node has a report from the source replica, so missing data cannot be ruled out.
     NoReport,
 }
 
-/// Returns the evidence, if any, that `target` lacks data that the dead node `other` had. `reports`
-/// holds the latest report of every member; the one from `other` was received at `heard_at_ms`.
+/// Returns the evidence, if any, that `target` lacks data that was stored on the dead node `other`.
+/// `reports` holds the latest report of every member. `received_at_ms` is the time at which the
+/// report from `other` was received.
 pub fn find_gap(
     target: Uid,
     (other, heard_at_ms): (Uid, u64),

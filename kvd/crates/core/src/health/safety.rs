@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The effect on availability of stopping one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StopImpact {
-    /// The number of partitions that would have fewer replicas than R or W in some keyspace,
-    /// including those that already do.
+    /// The number of partitions that would be below their read or write quorum in at least one
+    /// keyspace. Partitions that are already below quorum are included.
     pub partitions: u32,
     /// The names of the affected keyspaces.
     pub keyspaces: BTreeSet<String>,
@@ -26,7 +26,8 @@ impl StopImpact {
     }
 }
 
-/// The partitions that have fewer replicas than R or W, and the names of the affected keyspaces.
+/// The partitions that are below their read or write quorum, and the names of the affected
+/// keyspaces.
 type BelowQuorum = (BTreeSet<u32>, BTreeSet<String>);
 
 fn record_below_quorum(below: &mut BelowQuorum, partition: u32, keyspace: &Keyspace) {
@@ -36,8 +37,9 @@ fn record_below_quorum(below: &mut BelowQuorum, partition: u32, keyspace: &Keysp
     }
 }
 
-/// Returns, for each node that is up, the effect of stopping only that node. Fallbacks are not
-/// counted, because storing writes elsewhere temporarily does not make it safe to stop a node.
+/// Computes, for each node that is up, the effect on availability of stopping only that node.
+/// Fallbacks are not counted, because hinted writes on other nodes do not make it safe to stop a
+/// replica.
 pub fn stop_impact_by_node(history: &History, present: &NodeStates) -> BTreeMap<Uid, StopImpact> {
     let nodes = NodeStatesView::new(present);
     let (mut already_below, mut by_node) =
@@ -74,9 +76,9 @@ pub struct QuorumAvailability {
     pub gets_fail: u32,
     /// The number of partitions in which puts fail.
     pub puts_fail: u32,
-    /// The number of additional arbitrary nodes that can go down without any get failing.
+    /// The number of additional node failures that can be tolerated before any get fails.
     pub get_fault_tolerance: u8,
-    /// The number of additional arbitrary nodes that can go down without any put failing.
+    /// The number of additional node failures that can be tolerated before any put fails.
     pub put_fault_tolerance: u8,
 }
 
@@ -110,8 +112,8 @@ pub fn live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -
     partitions(history, keyspace).map(|partition| partition.copies(up)).collect()
 }
 
-/// Returns the lowest number of copies of any partition in any keyspace, counting only nodes that
-/// are in `up` and not in `dead`.
+/// Returns the minimum number of live copies across all partitions and keyspaces. A copy is live if
+/// its node is in `up` and not in `dead`.
 pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u32 {
     let left = up.iter().copied().filter(|uid| !dead.contains(uid)).collect();
     let keyspaces = history.head().keyspaces().values();
@@ -119,8 +121,8 @@ pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u
     least.unwrap_or(0).into()
 }
 
-/// Returns the lowest number of live copies of any partition once the transition to `child` is
-/// complete. Joining nodes are assumed to be up.
+/// Returns the minimum number of live copies that any partition will have after the transition to
+/// layout `child`. Joining nodes are assumed to be up.
 pub fn min_live_copies_after(
     history: &History,
     child: &Layout,
@@ -141,17 +143,18 @@ pub fn min_live_copies_after(
 pub struct DataLoss {
     /// The number of partitions that have no live copy left.
     pub without_copy: u32,
-    /// The number of partitions with too few remaining replicas to be sure of holding every write
-    /// that W replicas acknowledged.
+    /// The number of partitions that may lose acknowledged writes, because the surviving replicas
+    /// no longer overlap every write quorum.
     pub below_quorum: u32,
-    /// The number of other partitions in which every remaining replica is known to lack data that a
-    /// dead node had.
+    /// The number of partitions in which every surviving replica is known to lack data that a dead
+    /// node had. Partitions counted in `without_copy` or `below_quorum` are excluded.
     pub missing_writes: u32,
 }
 
-/// Estimates the data loss from removing the nodes in `dead`. Every replica set that may be read is
-/// considered, because the oldest set may already have dropped its copies. `gaps` records which
-/// nodes are known to lack data of which dead node.
+/// Estimates the data loss caused by removing the nodes in `dead`. Every readable replica set is
+/// considered, because the oldest set may already have dropped its copies. `gaps` maps each
+/// (surviving node, dead node) pair to evidence that the survivor lacks some of the dead node's
+/// data.
 pub fn estimate_data_loss(
     history: &History,
     keyspace: KeyspaceId,
@@ -345,7 +348,7 @@ mod tests {
                     safety.partitions < open,
                     "only partitions whose new set has two of three nodes up should be affected"
                 ),
-                false => assert!(safety.partitions >= open, "{uid}: {safety:?} of {open}"),
+                false => assert!(safety.partitions >= open, "{uid}: {safety:?}, partitions in transition: {open}"),
             }
         }
         assert_eq!(min_live_copies(&history, &three.up, &[]), 2);

@@ -20,13 +20,14 @@ pub enum Severity {
 pub struct MissingMember {
     /// The member's name.
     pub name: String,
-    /// The time for which the member has been unavailable, in milliseconds.
+    /// How long the member has been unavailable, in milliseconds.
     pub for_ms: u64,
-    /// Whether the member has ever been seen.
+    /// Whether the member has ever been observed to be up.
     pub was_seen: bool,
 }
 
-/// The number of members, and the names of those that have a problem.
+/// The health of the cluster's members: their total number, and the unhealthy members grouped by
+/// problem.
 #[derive(Clone, Debug, Default)]
 pub struct MemberHealth {
     /// The total number of members.
@@ -41,7 +42,7 @@ pub struct MemberHealth {
     pub drained: Vec<String>,
 }
 
-/// The current availability of a keyspace, as partition counts.
+/// The current availability of a keyspace, expressed as the number of partitions in each state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Margins {
     /// The total number of partitions in the keyspace.
@@ -50,13 +51,14 @@ pub struct Margins {
     pub gets_fail: u32,
     /// The number of partitions in which puts fail.
     pub puts_fail: u32,
-    /// The number of partitions that have fewer replicas than R or W and are served with the help
-    /// of fallbacks.
+    /// The number of partitions that are below their read or write quorum but still serve requests
+    /// by using fallbacks.
     pub by_fallbacks: u32,
-    /// The number of partitions that one more failure would push below R or W.
+    /// The number of partitions that would lose their read or write quorum if one more replica
+    /// failed.
     pub no_margin: u32,
-    /// The partition with the fewest replicas beyond R and W, and the number of those spare
-    /// replicas.
+    /// The partition with the fewest spare replicas, as `(partition, spare replicas)`. A spare
+    /// replica is one in excess of the read and write quorums.
     pub worst_partition: (u32, i32),
 }
 
@@ -69,11 +71,11 @@ pub struct HealthSummary {
     pub headline: String,
     /// The effect of the problem on reads and writes.
     pub impact: String,
-    /// The command to run next; empty if no action is needed.
+    /// The suggested command for the operator to run next; empty if no action is needed.
     pub next: String,
 }
 
-/// Aggregates the availability of a keyspace's partitions.
+/// Aggregates per-partition availability into the quorum margins of a keyspace.
 pub fn margins(
     keyspace: &Keyspace,
     services: impl IntoIterator<Item = PartitionAvailability>,
@@ -142,8 +144,8 @@ fn headline(members: &MemberHealth) -> String {
     }
 }
 
-/// Formats the first two names and the count of the rest, followed by the singular or plural
-/// suffix.
+/// Formats a list of names, followed by the singular or plural suffix. Lists longer than two are
+/// abbreviated, as in "a, b and 3 more". Returns `None` for an empty list.
 fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
     match names {
         [] => None,

@@ -1,8 +1,9 @@
-//! Feature gates: which protocol level each member supports, and which level the cluster may use.
+//! Feature gates, which track the protocol level that each member supports and the level that the
+//! cluster may use.
 //!
 //! Every member announces the highest level it supports. Once all members support a level above
-//! [`Level::UNANNOUNCED`], any node may activate it. Activation is permanent, and every message
-//! between nodes carries it.
+//! [`Level::UNANNOUNCED`], any node may activate that level. Activation is permanent, and every
+//! message between nodes carries the active level.
 //!
 //! Safety does not depend on the announcements being current. A node persists a higher active level
 //! before it processes the message that carries it, and rejects peers below its active level. A
@@ -20,35 +21,37 @@ use std::fmt;
 pub struct Level(pub u32);
 
 impl Level {
-    /// The first release. It announces no level, and its heartbeats carry no wall clock.
+    /// The protocol level of the first release. That release does not announce a level, and its
+    /// heartbeats do not include the wall clock time.
     pub const FIRST: Self = Self(1);
 
-    /// The last release that announces no level. A member is assumed to be at this level until more
-    /// is known, and the level needs no activation.
+    /// The protocol level of the last release that does not announce its level. A member is assumed
+    /// to be at this level until it reports otherwise. This level does not require activation.
     pub const UNANNOUNCED: Self = Self(2);
 
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self(proto_base::PROTOCOL_LEVEL);
 
-    /// Decodes the level in a message field. The field is 0 if the sender predates it.
+    /// Decodes a protocol level from a message field. A value of 0 means that the sender is too old
+    /// to set the field.
     pub fn from_wire(level: u32) -> Self {
         if level == 0 { Self::UNANNOUNCED } else { Self(level) }
     }
 
-    /// Returns the level of a heartbeat's sender. The two releases that announce no level differ in
-    /// whether they send their wall clock.
+    /// Determines the protocol level of a heartbeat's sender. Two releases do not announce a level;
+    /// they are distinguished by whether the heartbeat includes the wall clock time.
     pub fn from_heartbeat(level: u32, has_clock: bool) -> Self {
         if level == 0 && !has_clock { Self::FIRST } else { Self::from_wire(level) }
     }
 
-    /// Returns the level whose features may be used when `self` is active and `lowest` is the
-    /// lowest level among the members.
+    /// Returns the highest level whose features may be used, given that `self` is the active level
+    /// and `lowest` is the lowest level that any member supports.
     pub fn usable(self, lowest: Self) -> Self {
         if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
     }
 
-    /// Returns whether a node at level `supported` may take part in a cluster in which `self` is
-    /// active.
+    /// Returns whether a node that supports level `supported` may participate in a cluster whose
+    /// active level is `self`.
     pub fn admits(self, supported: Self) -> bool {
         self <= supported.max(Self::UNANNOUNCED)
     }
@@ -60,14 +63,14 @@ impl fmt::Display for Level {
     }
 }
 
-/// Behaviour that needs the support of every member.
+/// A feature that can be used only if every member supports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
-    /// Keyspaces that are last-write-wins or linearizable, or have a TTL or key groups.
+    /// Keyspaces that use last-write-wins, linearizability, a TTL or key groups.
     KeyspaceOptions,
     /// Values with a TTL.
     Expiry,
-    /// Increments outside linearizable keyspaces.
+    /// Counter increments in keyspaces that are not linearizable.
     Counters,
     /// Linearizable registers store a request history, in an object encoding that lower levels cannot
     /// decode.
@@ -106,8 +109,8 @@ impl Feature {
 /// The protocol level and build information that a member announced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Announcement {
-    /// The member's start count at the time. The level can fall as well as rise between starts, so
-    /// this orders announcements.
+    /// The member's start count when it made the announcement. Announcements are ordered by this
+    /// count, because the level can decrease as well as increase across restarts.
     pub start: u64,
     /// The highest protocol level that the member supports.
     pub level: Level,
@@ -118,8 +121,9 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Returns a key that totally orders announcements, so that all nodes keep the same one. For
-    /// equal start counts the lower level wins, because that can only delay activation.
+    /// Returns a sort key that totally orders announcements, so that all nodes keep the same
+    /// announcement. If the start counts are equal, the lower level wins, because choosing it can
+    /// only delay activation.
     fn precedence(&self) -> impl Ord {
         (self.start, Reverse(self.level), &self.version, &self.commit)
     }
@@ -130,7 +134,8 @@ impl Announcement {
 pub struct Announcements(BTreeMap<Uid, Announcement>);
 
 impl Announcements {
-    /// Records an announcement unless a later one is known. Returns whether anything changed.
+    /// Records a member's announcement unless a newer one is already recorded. Returns whether the
+    /// recorded announcement changed.
     pub fn merge(&mut self, member: Uid, announcement: Announcement) -> bool {
         let known = self.0.get(&member);
         let is_newer = known.is_none_or(|known| known.precedence() < announcement.precedence());
@@ -140,13 +145,14 @@ impl Announcements {
         is_newer
     }
 
-    /// Returns a member's announcement, unless the member has restarted since and may be running
-    /// another build.
+    /// Returns a member's announcement, or `None` if there is none or it predates `last_start`. A
+    /// member that has restarted may be running a different build.
     pub fn current(&self, member: Uid, last_start: u64) -> Option<&Announcement> {
         self.0.get(&member).filter(|announcement| announcement.start >= last_start)
     }
 
-    /// Drops the announcements of former members, and returns those members.
+    /// Removes the announcements of nodes that are no longer members, and returns the IDs of the
+    /// removed nodes.
     pub fn retain(&mut self, is_member: impl Fn(Uid) -> bool) -> Vec<Uid> {
         self.0.extract_if(.., |uid, _| !is_member(*uid)).map(|(uid, _)| uid).collect()
     }
@@ -156,8 +162,9 @@ impl Announcements {
         self.0.iter().map(|(uid, announcement)| (*uid, announcement))
     }
 
-    /// Returns a nonzero hash that two nodes compare to decide whether to exchange announcements.
-    /// It omits start counts, so that an ordinary restart causes no exchange.
+    /// Returns a nonzero hash of the announcements. Two nodes compare their hashes to decide
+    /// whether to exchange announcements. Start counts are not hashed, so an ordinary restart does
+    /// not trigger an exchange.
     pub fn digest(&self) -> u64 {
         let mut hash = Sha256::new();
         for (uid, announcement) in &self.0 {
@@ -176,7 +183,7 @@ impl Announcements {
     }
 }
 
-/// The inputs to a node's decision to activate a protocol level.
+/// The cluster state that a node uses to decide whether to activate a protocol level.
 #[derive(Clone, Copy, Debug)]
 pub struct Readiness {
     /// The lowest level among all members, including those that are down, joining or leaving.
@@ -190,8 +197,9 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the level to activate, if any. A node that is isolated or behind waits, because it
-    /// may have missed a rollback or the join of an older node.
+    /// Returns the protocol level to activate, if any. A node that is isolated or out of date does
+    /// not activate a level, because it may have missed a member's rollback or the addition of an
+    /// older node.
     pub fn level_to_activate(self, active: Level) -> Option<Level> {
         let is_informed = self.peers_agree && 2 * self.up > self.members;
         (is_informed && self.lowest > active).then_some(self.lowest)

@@ -24,8 +24,8 @@ pub struct GossipIdentity {
     pub uid: Uid,
     /// The member's start count; 0 if the member is known only from the layout.
     pub start: u64,
-    /// The number of times the member has rejoined since that start after being wrongly declared
-    /// down.
+    /// The number of times the member has rejoined after being wrongly declared down. The count
+    /// resets when the member restarts.
     pub rejoins: u32,
 }
 
@@ -63,7 +63,7 @@ pub struct MalformedPacket;
 
 impl fmt::Display for MalformedPacket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("gossip packet is malformed or its buffer is too small")
+        f.write_str("malformed gossip packet or insufficient buffer space")
     }
 }
 
@@ -189,9 +189,9 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<GossipIdentity>, MalformedP
     })
 }
 
-/// Validates a packet received from `from` and returns it without the updates about non-members.
-/// Fails if the packet is malformed, names a different sender, or is an indirect probe that
-/// involves a non-member.
+/// Validates a gossip packet received from node `from`, and returns a copy with all updates about
+/// non-members removed. Fails if the packet is malformed, names a different sender, or is an
+/// indirect probe that involves a non-member.
 pub fn sanitize(
     packet: &[u8],
     from: Uid,

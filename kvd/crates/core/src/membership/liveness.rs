@@ -1,38 +1,38 @@
-//! The liveness state that one node assigns to another: up, suspect or down.
+//! Failure detection: classifies each peer as up, suspect or down.
 //!
-//! The state combines two kinds of evidence. *Gossip* is what members report to each other: a
-//! member is alive, suspect until it refutes the suspicion, or down. The *link* is this node's own
-//! observation of whether the member currently responds to its calls.
+//! The classification combines two kinds of evidence. *Gossip* is the state that members report to
+//! each other: alive, suspect (until the member refutes the suspicion) or down. The *link* state is
+//! this node's own observation of whether the member currently responds to its calls.
 //!
-//! Direct observation outranks gossip, so a member that responds is up regardless of what others
-//! report. A member that stops responding is suspected immediately and has [`SUSPICION_TIMEOUT_MS`]
-//! to refute the suspicion through other nodes. A node that only this node cannot reach therefore
-//! stays up, and a node that no member can reach goes down. Neither outcome has to wait for a
-//! scheduled SWIM probe to time out.
+//! Direct observation takes precedence over gossip, so a member that responds is up regardless of
+//! what other nodes report. A member that stops responding is suspected immediately, and has
+//! [`SUSPICION_TIMEOUT_MS`] to refute the suspicion through other nodes. A member therefore stays
+//! up if other nodes can still reach it, and is marked down if no node can. Neither outcome has to
+//! wait for a scheduled SWIM probe to time out.
 
-/// The time after which an unresponsive suspect that has not refuted the suspicion is declared
-/// down.
+/// How long a suspect member has to refute the suspicion before it is declared down.
 pub const SUSPICION_TIMEOUT_MS: u64 = 2_500;
 
-/// The time allowed for the first connection to a member after monitoring begins. After that, the
-/// member is suspected.
+/// The timeout for establishing the first connection to a member after monitoring begins. When it
+/// expires, the member is marked as suspect.
 pub const FIRST_LINK_TIMEOUT_MS: u64 = 1_000;
 
-/// The time without a connection to any other member after which this node stops relying on others
-/// to vouch for a member.
+/// How long this node can be disconnected from all other members before it stops trusting their
+/// earlier reports that an unreachable member is alive.
 pub const NO_WITNESS_TIMEOUT_MS: u64 = 1_000;
 
-/// The time for which gossip must report a down or unknown member as alive before it counts as up
-/// without a direct connection. A returning node is usually connected sooner, and can then serve
-/// requests as well.
+/// How long gossip must report a down or unknown member as alive before the member is marked up
+/// without a direct connection. A recovering node usually connects within this time, so it is able
+/// to serve requests as soon as it is marked up.
 pub const INDIRECT_UP_DELAY_MS: u64 = 500;
 
-/// The interval between announcements to a responsive member that gossip considers down or unknown.
-/// From the announcement, the member learns how it is regarded and renews its identity.
+/// The interval between SWIM announcements to a member that responds to calls although gossip
+/// reports it as down or unknown. The announcement makes the member discover its gossip state and
+/// renew its identity.
 pub const ANNOUNCE_INTERVAL_MS: u64 = 500;
 
-/// A gap between observations of at least this length means that this node was paused or starved of
-/// CPU. Silence from other nodes during the gap is not evidence of failure.
+/// The minimum gap between observations that indicates that this node was paused or starved of CPU.
+/// A lack of responses during such a gap is not treated as evidence of failure.
 pub const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// The state of a member according to gossip.
@@ -52,11 +52,11 @@ pub enum State {
     /// Nothing has been received from or about the member yet.
     #[default]
     Unknown,
-    /// The member responds to this node or to another node.
+    /// The member is reachable from this node or from another node.
     Up,
-    /// The member counts as up but may be declared down within seconds.
+    /// The member is still treated as up, but may be declared down within seconds.
     Suspect,
-    /// As far as this node knows, the member does not respond to any node.
+    /// No node is known to be able to reach the member.
     Down,
 }
 
@@ -70,7 +70,7 @@ impl State {
     }
 }
 
-/// An action that the caller must take for a member.
+/// A gossip action that the caller must perform for a monitored member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LivenessAction {
     /// Gossip that the member is suspect.
@@ -86,11 +86,13 @@ pub enum LivenessAction {
 pub struct Observation {
     /// The member's state according to gossip.
     pub gossip: GossipState,
-    /// Whether the member has been seen directly or through gossip, rather than only in the layout.
+    /// Whether the member has been observed directly or through gossip. `false` if it is known only
+    /// from the layout.
     pub seen: bool,
     /// Whether the member responds to this node's calls.
     pub linked: bool,
-    /// Whether this node is connected to another member that could vouch for this one.
+    /// Whether this node is connected to at least one other member, which could confirm that the
+    /// monitored member is alive.
     pub witnessed: bool,
     /// The time of the observation, in milliseconds on a monotonic clock.
     pub now_ms: u64,
@@ -103,17 +105,17 @@ pub struct LivenessMonitor {
     linked: bool,
     /// The time of the last observation. All times in this struct are monotonic milliseconds.
     observed_ms: u64,
-    /// The time from which the member is suspected if it is not connected.
+    /// The deadline after which the member is suspected if it is not connected.
     suspect_from_ms: u64,
     suspicion: Suspicion,
     /// The time since which gossip has reported the member as alive.
     alive_ms: Option<u64>,
-    /// The time since which no other member has been connected.
+    /// The time since which this node has had no connection to any other member.
     unwitnessed_ms: Option<u64>,
     announced_ms: Option<u64>,
 }
 
-/// The progress of this node's own suspicion since the link broke.
+/// The state of the suspicion that this node raises when its connection to a member fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Suspicion {
     None,
@@ -254,7 +256,7 @@ mod tests {
         linked: bool,
         witnessed: bool,
         now_ms: u64,
-        /// The time origin for `steps` and `changes`.
+        /// The start time relative to which `steps` and `changes` are recorded.
         from_ms: u64,
         steps: Vec<(u64, LivenessAction)>,
         changes: Vec<(u64, State)>,
@@ -286,7 +288,7 @@ mod tests {
             scenario
         }
 
-        /// Advances the time, making an observation every 50 ms.
+        /// Advances the simulated clock by `ms`, making an observation every 50 ms.
         fn advance(&mut self, ms: u64) {
             let until = self.now_ms + ms;
             while self.now_ms < until {

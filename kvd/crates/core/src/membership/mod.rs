@@ -1,11 +1,11 @@
-//! What nodes know about each other, apart from the layout.
+//! Cluster membership state that is not part of the layout: liveness, restarts and protocol levels.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`gossip`] | The encoding of SWIM packets |
-//! | [`liveness`] | Whether a peer is up, suspect or down |
-//! | [`start`] | Detects a node that restarted from an old data directory |
-//! | [`read_eligibility`] | When a node that lost data counts toward read quorums again |
+//! | [`liveness`] | Classification of peers as up, suspect or down |
+//! | [`start`] | Detection of nodes that restarted from an old data directory |
+//! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`feature`] | Protocol levels and feature gates |
 
 pub mod feature;

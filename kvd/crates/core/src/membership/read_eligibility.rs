@@ -1,25 +1,25 @@
-//! Decides when a node that lost data counts toward read quorums again.
+//! Decides when a node that lost data may count toward read quorums again.
 //!
-//! A replica that was wiped, was restored from an older copy, or has a corrupt WAL reports writes
-//! that it once acknowledged as absent. If it counted toward a quorum, a read could miss those
-//! writes. It is therefore excluded from read quorums until it is in sync with enough other
-//! replicas that none of those writes can be missing.
+//! A replica can lose acknowledged writes if it is wiped, is restored from an older copy, or has a
+//! corrupt WAL. It then reports the affected keys as absent, so a read could miss the lost writes
+//! if the replica counted toward the quorum. The replica is therefore excluded from read quorums
+//! until it has synchronized with enough other replicas to have recovered every lost write.
 
 use crate::id::Uid;
 use crate::placement::history::History;
 use std::collections::BTreeSet;
 
-/// Returns whether `node` has caught up after losing data. `matched` holds the nodes with which it
-/// has fully synchronized all shared partitions since the loss.
+/// Returns whether `node` has caught up after losing data. `matched` contains the peers with which
+/// `node` has synchronized all shared partitions since the loss.
 ///
 /// The node must have synchronized with all other replicas of each of its partitions, in every
-/// active replica set. During rebalancing, the replicas of the newest layout alone may not have the
-/// lost data. This check does not wait for their transfers to finish, because those may in turn be
-/// waiting to synchronize with this node.
+/// active replica set. During rebalancing, the replicas in the newest layout may not have the lost
+/// data yet. This check does not wait for their transfers to finish, because the transfers may in
+/// turn be waiting to synchronize with this node.
 ///
-/// N - W + 1 replicas would hold every write that this node acknowledged under the keyspace's W.
-/// However, a request may have chosen a smaller W, and one of those replicas may have lost data
-/// too. Only synchronizing with all of them recovers everything that survives.
+/// With the keyspace's default W, any N - W + 1 replicas would hold every write that this node
+/// acknowledged. However, a request may have used a smaller W, and another replica may have lost
+/// data too. The node must therefore synchronize with all replicas to recover all surviving data.
 pub fn is_caught_up(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
         (0..1 << history.partition_bits()).all(|partition| {

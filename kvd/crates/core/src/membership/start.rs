@@ -1,21 +1,22 @@
 //! Detects a node that restarted from an old copy of its data directory.
 //!
 //! A node cannot detect locally that its whole directory was restored from an older copy, because
-//! the identity file and the database still agree. Its peers can: each one persists the newest
-//! start it has seen of every other member. A node resumes its previous incarnation only after
-//! every other member has confirmed that it saw no later start. Until then, and whenever there is
-//! doubt, the node versions its writes under an incarnation that is unique to this start. That
-//! costs one new actor for each key written, but cannot destroy data.
+//! the identity file and the database are still consistent with each other. Its peers can detect
+//! the rollback, because each node persists the most recent start that it has seen from every other
+//! member. A node resumes its previous incarnation only after every other member has confirmed that
+//! it has not seen a later start. Until then, and in any ambiguous case, the node versions its
+//! writes under an incarnation that is unique to the current start. This adds one actor to each key
+//! written, but cannot cause data loss.
 //!
-//! A copy taken while the node was running belongs to the same start that the peers recorded, so a
-//! node started from it appears to be a valid later start. Each peer therefore also records the
-//! synced WAL position that the node last reported. A start that recovers a lower position has lost
-//! acknowledged writes.
+//! A copy taken while the node was running has the same start count that the peers recorded, so a
+//! node started from that copy looks like a normal restart. Each peer therefore also records the
+//! last synced WAL position that the node reported. If the node recovers to a lower position, it
+//! has lost acknowledged writes.
 
 use crate::id::Incarnation;
 use std::cmp::Ordering;
 
-/// One start of a node, as announced to its peers.
+/// The information about one process start that a node announces to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
     /// The number of times the node has started, including this start.
@@ -24,35 +25,36 @@ pub struct Start {
     pub incarnation: Incarnation,
     /// The WAL position recovered at this start; 0 if not reported.
     pub recovered: u64,
-    /// Whether the node already knows that it lost data.
+    /// Whether the node has already detected that it lost data.
     pub knows_loss: bool,
 }
 
-/// The newest start of a node that a peer has recorded.
+/// A peer's record of a node's most recent start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordedStart {
     /// The node's start count.
     pub count: u64,
-    /// The incarnation created by that start.
+    /// The incarnation created by the recorded start.
     pub incarnation: Incarnation,
     /// The latest WAL position that the node reported as synced.
     pub position: u64,
 }
 
-/// The result of comparing an announced start with the recorded one.
+/// The result of comparing the start that a node announces with the most recent start recorded for
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartCheck {
-    /// The start is newer than the recorded one. It must be persisted before responding to the
-    /// node.
+    /// The announced start is newer than the recorded start. It must be persisted before a response
+    /// is sent to the node.
     Newer,
-    /// The start is the recorded one.
+    /// The announced start is identical to the recorded start.
     Known,
-    /// The node has already had a later start, or an equal one from another copy of its directory,
-    /// and has lost its state since then. Contains the start count that the node must exceed.
+    /// The node's data directory was rolled back: a different start with an equal or higher count
+    /// is already recorded. Contains the recorded start count, which the node must exceed.
     RolledBack(u64),
-    /// The start is newer, but recovered less than the node had synced. The node must be notified.
-    /// The start must not be recorded until the node knows about the loss, because otherwise no
-    /// peer would notify it again after a `kill -9`.
+    /// The announced start is newer, but the node recovered to a lower WAL position than it had
+    /// synced, and must be notified of the loss. The start must not be recorded until the node has
+    /// acknowledged the loss. Otherwise, no peer would repeat the notification after a `kill -9`.
     LostWrites,
 }
 
@@ -70,8 +72,8 @@ pub fn check_start(recorded: Option<RecordedStart>, announced: Start) -> StartCh
     }
 }
 
-/// Returns whether a later start recovered less than the synced `position` without being aware of
-/// the loss.
+/// Returns whether the announced start recovered to a WAL position below the synced `position`, and
+/// the node has not yet detected the loss.
 fn has_undetected_loss(position: u64, announced: Start) -> bool {
     announced.recovered != 0 && announced.recovered < position && !announced.knows_loss
 }

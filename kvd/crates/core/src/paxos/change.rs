@@ -1,8 +1,8 @@
-//! The state machine of a register: client requests and their results.
+//! The register state machine, which applies client requests and computes their results.
 //!
-//! A request takes effect at most once, however many attempts arrive and in whatever order. An
-//! attempt is acknowledged only if the register proves that the request was applied. If the
-//! register cannot tell, it applies nothing and the outcome is unknown.
+//! A request takes effect at most once, regardless of the number and order of its attempts. An
+//! attempt is acknowledged only if the register's state proves that the request was applied. If the
+//! state is inconclusive, nothing is applied and the outcome is reported as unknown.
 
 use super::history::{Entry, History, Verdict};
 use super::{Ballot, Register, SUPERSEDED, UNWRITTEN, clients};
@@ -13,7 +13,8 @@ use crate::version::object::{self, Record, encoding};
 use crate::version::vector::{Clock, Dot};
 use bytes::Bytes;
 
-/// A client's retry is recognized, or answered as unknown, for this long after the first attempt.
+/// The deduplication window for client retries. Within this time after the first attempt, a retry
+/// is either recognized as a duplicate or reported as having an unknown outcome.
 pub const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
 
 /// A client request to read or modify a register.
@@ -21,7 +22,7 @@ pub const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
 pub struct Change {
     /// The request ID, shared by all attempts of the request.
     pub request: RequestId,
-    /// Whether another attempt may exist.
+    /// Whether this is the first attempt of the request, a failover or a client retry.
     pub attempt: Attempt,
     /// The precondition that must hold for the operation to be applied.
     pub condition: Condition,
@@ -34,7 +35,7 @@ pub struct Change {
 pub enum Attempt {
     /// No other attempt is known.
     First,
-    /// This node forwarded the request a moment ago and received no response.
+    /// This node recently forwarded the request to another node and received no response.
     Failover,
     /// The client marked the request as a retry. The earlier attempt may be of any age.
     Retry,
@@ -45,13 +46,13 @@ pub enum Attempt {
 pub enum Condition {
     /// The write is unconditional.
     None,
-    /// The key has no value.
+    /// The key must not have a value.
     Absent,
-    /// The key has a value.
+    /// The key must have a value.
     Present,
-    /// The key is at a version that this context covers.
+    /// The key's current version must be covered by this causal context.
     Unchanged(Clock),
-    /// The value has the lease that this version started.
+    /// The value must still hold the lease that was started by the given version.
     Leased(Dot),
 }
 
@@ -79,24 +80,28 @@ pub enum Operation {
 pub enum Outcome {
     /// The request was a read, or a delete of a key that has no value.
     Read,
-    /// The write created this version. For a retry that other writes have followed, the version is
-    /// [`SUPERSEDED`], because the client has not seen the current value.
+    /// The write succeeded and created the given version. If a retry finds that the key has been
+    /// written again since, the version is [`SUPERSEDED`], because the client has not seen the
+    /// current value.
     Written(Dot),
-    /// The increment created this version and produced this sum. The version follows the same rules
-    /// as in `Written`.
+    /// The increment succeeded. Contains the new version and the new counter value. The version
+    /// follows the same rules as in `Written`.
     Added(Dot, i64),
     /// The precondition failed.
     ConditionFailed,
     /// The value is not an integer, or the sum overflows.
     NotANumber,
-    /// The result of an earlier attempt is no longer recorded. Nothing was applied now.
+    /// The result of an earlier attempt may have been evicted from the request history. This
+    /// attempt was not applied.
     Evicted,
-    /// The client has since sent a request with a higher sequence number. Nothing was applied now.
+    /// The client has since sent a request with a higher sequence number. This attempt was not
+    /// applied.
     Fenced,
 }
 
 impl Outcome {
-    /// Returns whether the request was decided without changing the value.
+    /// Returns whether the request completed without changing the value, as a read or a failed
+    /// precondition does.
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Read | Self::ConditionFailed | Self::NotANumber)
     }
@@ -111,22 +116,24 @@ pub struct Proposer {
     pub now_ms: u64,
     /// Whether every member can decode a request history.
     pub keeps_history: bool,
-    /// Whether every member can decode the TTL origin in a history. Without it, an add restarts the
-    /// counter's TTL.
+    /// Whether every member can decode the TTL origin stored in a request history. If `false`, an
+    /// increment restarts the counter's TTL.
     pub keeps_ttl_origin: bool,
-    /// The origin of a lease on this key that has run out on this node's monotonic clock.
+    /// The origin version of this key's lease, if the lease has expired according to this node's
+    /// monotonic clock.
     pub expired: Option<Dot>,
-    /// The newest ballot time of a collected tombstone that may have belonged to this key.
+    /// The newest ballot time among the collected tombstones that may have belonged to this key.
     pub collected: u64,
-    /// Set if an earlier round proposed this write, which may then have been decided.
+    /// The earlier proposal of this write, if a previous round sent one. That proposal may have
+    /// been decided.
     pub sent: Option<PriorProposal>,
 }
 
 /// A write that an earlier round proposed.
 #[derive(Clone, Copy, Debug)]
 pub struct PriorProposal {
-    /// The request ID of the write that preceded the proposed one. A register that still records
-    /// the preceding write cannot have evicted the proposed one.
+    /// The request ID of the write that preceded the proposed write. If the register still records
+    /// the preceding write, it cannot have evicted the proposed write.
     pub after: Option<RequestId>,
 }
 
@@ -148,12 +155,13 @@ pub struct Applied {
     pub register: Register,
     /// The result to return to the client once the proposed state is decided.
     pub outcome: Outcome,
-    /// The difference between the proposed state and the previous one.
+    /// The part of the register that the request changed.
     pub effect: Effect,
 }
 
-/// A register stores a TTL in the expiry field, offset into the far future. No clock then treats
-/// the value as expired, and the expiry index still finds it.
+/// The offset added to a register's TTL when the TTL is stored in the record's expiry field. The
+/// result is so far in the future that the value never expires by wall clock time, but it still
+/// appears in the expiry index.
 const TTL_OFFSET: u64 = 1 << 62;
 
 /// Returns the TTL of a register's value, in milliseconds.
@@ -186,8 +194,8 @@ impl Change {
         }
     }
 
-    /// Applies the request to the newest accepted state of a register. `checksum` computes the
-    /// checksum of a value that an add creates.
+    /// Applies the request to the newest accepted state of a register. `checksum` is used to
+    /// compute the checksum of the new value after an increment.
     pub fn apply(
         &self,
         proposer: &Proposer,
@@ -260,8 +268,9 @@ impl Change {
         }
     }
 
-    /// Returns a result if a request that is missing from the history must nevertheless not be
-    /// evaluated, for example because it is fenced or may have been evicted.
+    /// Checks whether a request that is not in the history must be answered without being
+    /// evaluated, for example because it is fenced or its entry may have been evicted. Returns the
+    /// outcome in that case, and `None` if the request can be evaluated.
     fn result_if_unrecorded(
         &self,
         proposer: &Proposer,
@@ -357,9 +366,9 @@ impl Change {
         }
     }
 
-    /// Returns a hash of the request's content. The condition is included only if it failed: a
-    /// client that reads the key again and keeps the request ID is making a new attempt to write,
-    /// unless the first attempt succeeded.
+    /// Returns a hash of the request's content, used to recognize duplicates. The precondition is
+    /// hashed only if it failed. A client that rereads the key and retries with the same request ID
+    /// is therefore treated as making a new request, unless its first attempt succeeded.
     fn fingerprint(&self, verdict: Verdict) -> u32 {
         let mut bytes = match &self.operation {
             Operation::Read => Vec::new(),

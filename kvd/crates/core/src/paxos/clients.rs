@@ -1,11 +1,12 @@
-//! The client table: the last request of each client that recently wrote a register.
+//! The client table, which records the last request of each client that recently wrote to a
+//! register.
 //!
-//! Registers use it instead of a request history until every member can decode one. After that the
-//! table is only consulted, and it is dropped when the history first evicts a write.
+//! Registers use the table for deduplication until every member can decode a request history. From
+//! then on the table is read-only, and it is dropped the first time the history evicts a write.
 //!
-//! A request ID is read as a client ID (8 bytes) and a sequence number (8 bytes). The table is stored
-//! in the object's version vector: the actor is the entry's age (6 bits) and a hash of the client ID
-//! (58 bits), and the counter is the sequence number.
+//! A request ID is interpreted as a client ID (8 bytes) followed by a sequence number (8 bytes).
+//! The table is stored in the object's version vector: the actor holds the entry's age (6 bits) and
+//! a hash of the client ID (58 bits), and the counter holds the sequence number.
 
 use crate::id::RequestId;
 use crate::small_map::SmallMap;
@@ -22,20 +23,20 @@ const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 /// The stored client table, ordered by most recent write first.
 pub(super) type ClientTable = SmallMap<Actor, Counter>;
 
-/// Returns whether the request's client has since sent a later request. The table cannot tell
-/// whether such a request was applied.
+/// Returns whether `request` is fenced, which means that its client has since sent a later request.
+/// The table does not record whether a fenced request was applied.
 pub(super) fn fences(clients: &ClientTable, request: RequestId) -> bool {
     let (client, number) = split_request_id(request);
     entries(clients).any(|(known, last)| known == client && number < last)
 }
 
-/// Returns whether this is the last applied request of its client. If so, every client that has
-/// written since is in the table too.
+/// Returns whether `request` is the last applied request of its client. In that case, the table
+/// also contains every client that has written since.
 pub(super) fn is_last(clients: &ClientTable, request: RequestId) -> bool {
     entries(clients).any(|entry| entry == split_request_id(request))
 }
 
-/// Returns whether the table may have evicted a client.
+/// Returns whether the table is at capacity, in which case it may have evicted a client.
 pub(super) fn is_full(clients: &ClientTable) -> bool {
     clients.len() >= CLIENTS_MAX
 }

@@ -1,10 +1,13 @@
-//! The recent requests of a register and their results, used to deduplicate retries.
+//! The request history of a register: its recent requests and their results, used to deduplicate
+//! retries.
 //!
-//! There are three bounded lists, so that one kind of traffic cannot evict the record of another:
-//! applied writes, refusals, and requests that were decided by a retry. The last kind matters most,
-//! because an earlier attempt of such a request may still be in flight.
+//! The history consists of three bounded lists: applied writes, rejected requests, and requests
+//! whose result was decided by a retry. Separate lists prevent one kind of request from evicting
+//! another kind. The third list is the most important, because an earlier attempt of a retried
+//! request may still be in flight.
 //!
-//! The history also names the write that started the value's TTL, if adds have followed that write.
+//! If the value has been incremented since its TTL started, the history also records the write that
+//! started the TTL.
 //!
 //! ```text
 //! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4)
@@ -24,13 +27,13 @@ const HAS_TTL_ORIGIN: u8 = 2;
 /// Maximum number of applied writes in a history.
 pub(super) const WRITES_MAX: usize = 64;
 
-/// Maximum number of refusals and no-ops in a history.
+/// Maximum number of rejected and no-op requests in a history.
 pub(super) const REFUSALS_MAX: usize = 32;
 
-/// Maximum number of requests decided by a retry in a history.
+/// Maximum number of retried requests in a history.
 pub(super) const RETRIES_MAX: usize = 32;
 
-/// The result of a request.
+/// The result of a request, as recorded in the request history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Written,
@@ -46,11 +49,12 @@ impl Verdict {
     }
 }
 
-/// One recorded request.
+/// A request and its result, as recorded in the request history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     pub(super) request: RequestId,
-    /// Distinguishes different requests that a client sent with the same ID.
+    /// A hash of the request's content. It distinguishes different requests that a client sent with
+    /// the same ID.
     pub(super) fingerprint: u32,
     pub(super) verdict: Verdict,
 }
@@ -58,7 +62,8 @@ pub(super) struct Entry {
 /// The request history of one register.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct History {
-    /// The version that started the value's TTL, if it is not the current version.
+    /// The version of the write that started the value's TTL. `None` if the current version started
+    /// it or there is no TTL.
     pub(super) ttl_origin: Option<Dot>,
     has_evicted_writes: bool,
     writes: Vec<Entry>,
@@ -72,18 +77,20 @@ impl History {
         self.entries().filter(move |entry| entry.request == request)
     }
 
-    /// Returns whether the client that sent this request has since sent a later one.
+    /// Returns whether `request` is fenced, which means that its client has since sent a later
+    /// request.
     pub(super) fn fences(&self, request: RequestId) -> bool {
         self.entries().any(|entry| supersedes(entry.request, request))
     }
 
-    /// Returns whether an applied write may be neither recorded nor fenced.
+    /// Returns whether an applied write may have been evicted without being fenced. A retry of such
+    /// a write cannot be recognized.
     pub(super) fn has_evicted_writes(&self) -> bool {
         self.has_evicted_writes
     }
 
-    /// Returns whether this write is recorded, in which case every later write is recorded or
-    /// fenced.
+    /// Returns whether the history contains the write with this request ID. If it does, every later
+    /// write is either recorded or fenced.
     pub(super) fn contains_write(&self, request: RequestId) -> bool {
         self.writes.iter().any(|entry| entry.request == request)
     }
@@ -105,7 +112,8 @@ impl History {
         }
     }
 
-    /// Protects an entry from eviction by first attempts. Returns false if it is already protected.
+    /// Adds an entry to the list of retried requests, where first attempts cannot evict it. Returns
+    /// `false` if the entry is already in the list.
     pub(super) fn record_retry(&mut self, entry: Entry) -> bool {
         let is_new = !self.retries.contains(&entry);
         if is_new {
@@ -145,8 +153,8 @@ impl History {
         out.into()
     }
 
-    /// Decodes a history. A malformed one is treated as fully evicted, so that no retry is applied
-    /// a second time.
+    /// Decodes a request history. A malformed history is treated as if all its entries had been
+    /// evicted, so that no retry is applied twice.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         if bytes.is_empty() {
             return Self::default();
@@ -205,14 +213,15 @@ fn push_bounded(list: &mut Vec<Entry>, entry: Entry, count_max: usize) {
     }
 }
 
-/// Returns whether both IDs consist of the same client ID and a sequence number, and `later`
-/// follows `earlier`.
+/// Returns whether `later` supersedes `earlier`: both request IDs have the same client ID, and
+/// `later` has the higher sequence number.
 fn supersedes(later: RequestId, earlier: RequestId) -> bool {
     later.0 >> 64 == earlier.0 >> 64 && later.0 > earlier.0 && !is_uuid_v7(earlier)
 }
 
-/// Returns whether the ID is a UUIDv7 (RFC 9562). Such IDs from the same millisecond may share
-/// their first half without coming from the same client, and their second half is random.
+/// Returns whether the request ID is a UUIDv7 (RFC 9562). A UUIDv7 must not be interpreted as a
+/// client ID and a sequence number: unrelated IDs from the same millisecond can share their first
+/// half, and the second half is random.
 fn is_uuid_v7(request: RequestId) -> bool {
     (request.0 >> 76) & 0xf == 7 && (request.0 >> 62) & 0b11 == 0b10
 }

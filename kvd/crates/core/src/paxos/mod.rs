@@ -39,19 +39,20 @@ use history::History;
 /// The version of a key that was never written, or whose tombstone has been collected.
 pub const UNWRITTEN: Dot = Dot { actor: Actor(0), counter: Counter(0) };
 
-/// The version reported for a write that later writes have replaced. No register has this version,
-/// so a context that covers only it matches nothing.
+/// The placeholder version reported for a write that has since been overwritten. No register ever
+/// has this version, so a context that contains only this version never satisfies a precondition.
 pub const SUPERSEDED: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(0) };
 
-/// A context that covers this version imposes no condition. It lets the response to an
-/// unconditional write with an unknown outcome carry a context for the retry.
+/// A wildcard version: a context that contains it imposes no precondition. If an unconditional
+/// write has an unknown outcome, the response uses this version to give the client a context for
+/// its retry.
 pub const ANY_VERSION: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(1) };
 
 /// A Paxos ballot. Ballots totally order the rounds for a key, and no two rounds share one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Ballot {
-    /// The ballot's time, as a [`Counter`] value. It is usually the creation time, but always
-    /// exceeds that of every ballot the proposer has seen.
+    /// The ballot's timestamp, as a [`Counter`] value. This is normally the creation time, but it
+    /// is raised if necessary to exceed every ballot that the proposer has seen.
     pub time: u64,
     /// A random tie-breaker between ballots with the same time.
     pub tag: u64,
@@ -72,19 +73,20 @@ impl Ballot {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Register(Object);
 
-/// The TTL of a register's value. A put starts a lease, as does an add that creates a counter. Later
-/// adds change the value but keep its lease.
+/// The TTL of a register's value. A lease is started by a put, or by an increment that creates a
+/// counter. Later increments change the value but keep the lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lease {
-    /// The version that started the lease. It identifies the lease, because versions are unique.
+    /// The version of the write that started the lease. Versions are unique, so this also
+    /// identifies the lease.
     pub origin: Dot,
     /// The duration of the lease.
     pub ttl_ms: u64,
 }
 
 impl Lease {
-    /// Returns the expiry time that clients see, in Unix milliseconds. It is only informational:
-    /// replicas measure the lease on their monotonic clocks.
+    /// Returns the expiry time reported to clients, in Unix milliseconds. The time is only
+    /// informational, because replicas measure the lease on their monotonic clocks.
     pub fn expires_at_ms(self) -> u64 {
         self.origin.counter.ms() + self.ttl_ms
     }
@@ -112,12 +114,12 @@ pub enum AcceptorRequest {
 pub struct BallotRejected(pub Ballot);
 
 impl Register {
-    /// Wraps a stored object, which must be either a complete copy or empty.
+    /// Creates a register from a stored object. The object must be either empty or a complete copy.
     pub fn from_object(copy: Object) -> Self {
         Self(copy)
     }
 
-    /// Converts the register into the object that is stored.
+    /// Converts the register into the object that represents it in storage.
     pub fn into_object(self) -> Object {
         self.0
     }
@@ -149,8 +151,9 @@ impl Register {
         Self(self.0.with_local_actor(Some(LocalActor { incarnation, actor: Actor(0) })))
     }
 
-    /// Processes a proposer's request and returns the new state to store. `floor` is the time up to
-    /// which the replica may have discarded ballots, for this key or any other.
+    /// Processes a proposer's request and returns the new state to persist. `floor` is the newest
+    /// ballot time that this replica may have discarded for any key; promises at or below it are
+    /// rejected.
     pub fn handle_request(
         self,
         request: AcceptorRequest,
@@ -174,8 +177,8 @@ impl Register {
         }
     }
 
-    /// Adopts the state that another replica accepted, as if the accept request had arrived here in
-    /// time. Returns whether the state was adopted.
+    /// Adopts a newer state that another replica has accepted, as if this replica had received the
+    /// same accept request. Returns whether the state was adopted.
     pub fn learn(&mut self, other: &Self) -> bool {
         let is_newer = other.accepted_ballot() > self.accepted_ballot()
             && other.accepted_ballot() >= self.promised_ballot();
@@ -210,14 +213,15 @@ impl Register {
             .filter(|it| *it != UNWRITTEN)
     }
 
-    /// Returns the version that an applied request created, or [`SUPERSEDED`] if other writes
-    /// followed it.
+    /// Returns the version created by an already applied request, or [`SUPERSEDED`] if the key has
+    /// been written again since.
     pub fn version_of(&self, request: RequestId) -> Dot {
         self.version().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
     }
 
-    /// Returns the context that matches the current state. The context of a deleted key also
-    /// matches after its tombstone is collected, because clients cannot observe collection.
+    /// Returns the causal context for the register's current state. The context of a deleted key
+    /// remains valid after the tombstone is collected, because collection must not be visible to
+    /// clients.
     pub fn context(&self) -> Clock {
         match self.version() {
             None => Clock::new(),
@@ -226,8 +230,8 @@ impl Register {
         }
     }
 
-    /// Returns the newest ballot or version time in the register. A replica that drops the register
-    /// must promise only later ballots.
+    /// Returns the newest timestamp among the register's ballots and version. After a replica drops
+    /// the register, it must promise only ballots with a later timestamp.
     pub fn newest_time(&self) -> u64 {
         self.accepted_ballot()
             .max(self.promised_ballot())
@@ -245,7 +249,8 @@ impl Register {
         self.version().and(self.0.siblings().values().next()).map(|record| record.request)
     }
 
-    /// Returns whether the register has a request history, and therefore records rejected requests.
+    /// Returns whether the register has a request history. Only registers with a history record
+    /// rejected requests.
     pub fn has_history(&self) -> bool {
         !self.0.history().is_empty()
     }
@@ -258,7 +263,7 @@ impl Register {
         self.0.clock().upto()
     }
 
-    /// Returns the same state under a different ballot.
+    /// Returns a copy of the register with its accepted ballot set to `ballot`.
     pub fn with_ballot(&self, ballot: Ballot) -> Self {
         match self.is_blank() {
             true => Self::default(),
@@ -266,7 +271,7 @@ impl Register {
         }
     }
 
-    /// Returns the same value with a different request history.
+    /// Returns a copy of the register with its request history and accepted ballot replaced.
     fn with_history(&self, history: &History, ballot: Ballot) -> Self {
         self.with_encoded_history(history.encode(), ballot)
     }
@@ -284,7 +289,8 @@ impl Register {
         Self::from_parts((self.clients().clone(), history), version, record, ballot)
     }
 
-    /// Returns the state after a write. Without a history, the client table records the request.
+    /// Returns the register's state after writing `record`. If `history` is `None`, the request is
+    /// recorded in the client table instead.
     fn after_write(
         &self,
         record: Record,

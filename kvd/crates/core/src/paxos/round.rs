@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum RoundStatus {
     /// More responses are needed.
     Pending,
-    /// A majority of every replica set has responded positively.
+    /// A majority of every replica set has promised or accepted the ballot.
     QuorumReached,
-    /// Some replica set can no longer reach a majority.
+    /// At least one replica set can no longer reach a majority.
     Failed,
 }
 
-/// One Paxos round under one ballot. During rebalancing a key has several replica sets, and the
-/// round needs a majority in each.
+/// The proposer's state for one Paxos round, which uses a single ballot. During rebalancing a key
+/// has several replica sets, and the round needs a majority in each set.
 #[derive(Debug)]
 pub struct Round {
     sets: Vec<WriteSet>,
@@ -43,8 +43,8 @@ impl Round {
         }
     }
 
-    /// Starts a round that skips the prepare phase. `acceptors` accepted `decided` in the previous
-    /// round and promised this round's ballot at the same time.
+    /// Starts a round that skips the prepare phase. `acceptors` are the replicas that accepted the
+    /// state `decided` in the previous round, and thereby also promised this round's ballot.
     pub fn continue_from(sets: Vec<WriteSet>, acceptors: &[Uid], decided: &Register) -> Self {
         let mut round = Self::new(sets);
         round.highest_ballot = decided.accepted_ballot();
@@ -52,7 +52,8 @@ impl Round {
         round
     }
 
-    /// Records a promise from a replica, together with the state that it had accepted.
+    /// Records a replica's promise, together with the state that the replica had previously
+    /// accepted.
     pub fn record_promise(&mut self, from: Uid, register: Register) -> RoundStatus {
         self.highest_ballot = self.highest_ballot.max(register.accepted_ballot());
         self.promised.insert(from, register);
@@ -89,8 +90,9 @@ impl Round {
         }
     }
 
-    /// Returns the newest state accepted by any replica that promised, and whether that state is
-    /// already decided because a majority of every set holds it.
+    /// Returns the accepted state with the highest ballot among all promises, and whether that
+    /// state is already decided. A state is decided if a majority of every replica set has accepted
+    /// it.
     pub fn newest_accepted(&self) -> (Register, bool) {
         let newest = self.promised.values().max_by_key(|register| register.accepted_ballot());
         let newest = newest.cloned().unwrap_or_default();
@@ -103,8 +105,8 @@ impl Round {
         (newest, is_decided)
     }
 
-    /// Enters the accept phase and returns the replicas to send the proposal to. Only replicas that
-    /// promised may receive it.
+    /// Enters the accept phase and returns the recipients of the proposal. The proposal may be sent
+    /// only to replicas that promised the ballot.
     pub fn propose(&mut self) -> Vec<Uid> {
         self.is_proposed = true;
         let replicas = self.sets.iter().flat_map(|set| &set.members);

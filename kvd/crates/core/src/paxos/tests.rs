@@ -1,5 +1,5 @@
 //! A seeded simulation of acceptors and proposers on a network that drops and reorders messages.
-//! Each client either appends its own number to the value or reads it, so every result shows
+//! Each client either reads the value or appends its own number to it, so every result shows
 //! exactly which writes preceded it.
 
 use super::round::{Round, RoundStatus};
@@ -30,15 +30,16 @@ enum Bug {
     LearnsBelowPromise,
     /// A replica that lost its data takes part in quorums immediately.
     VotesAfterDataLoss,
-    /// A promise made before a replica lost its data still counts.
+    /// A promise is still counted after the replica that made it has lost its data.
     PromiseFromOldIncarnation,
-    /// The proposer uses the first promised state instead of the one with the highest ballot.
+    /// The proposer builds on the state from the first promise, instead of the state with the
+    /// highest ballot.
     UsesFirstResponse,
     /// A single replica counts as a quorum.
     NoMajority,
 }
 
-/// A SplitMix64 random number generator. The simulation needs only reproducibility from it.
+/// A SplitMix64 random number generator, used to make the simulation reproducible.
 struct Rng(u64);
 
 impl Rng {
@@ -61,7 +62,7 @@ struct Replica {
     on_disk: Register,
     /// The number of times the replica has restarted with no data.
     incarnation: u32,
-    /// The incarnation that this replica knows for each other replica.
+    /// The latest incarnation of each other replica, as seen by this replica.
     incarnations: [u32; REPLICAS],
     is_recovering: bool,
     max_ballot_time: u64,
@@ -79,8 +80,8 @@ struct Client {
     incarnations: BTreeMap<usize, u32>,
     proposed: Option<Register>,
     ended: Option<(usize, Vec<u8>)>,
-    /// The ballot that the acceptors promised along with accepting, and the decided state, for a
-    /// client that continues from this round.
+    /// The ballot that the acceptors promised for the next round, and the decided state. Another
+    /// client can use them to skip the prepare phase.
     next: Option<(Ballot, Register)>,
 }
 
@@ -107,7 +108,7 @@ struct Simulation {
     replicas: [Replica; REPLICAS],
     clients: Vec<Client>,
     in_flight: Vec<Message>,
-    /// The leases in the decided states that clients saw.
+    /// The leases of all decided states that clients have observed.
     leases: Vec<Lease>,
 }
 
@@ -350,8 +351,8 @@ impl Simulation {
         }
     }
 
-    /// Starts a client that continues from the finished round of another client on the same node,
-    /// using the ballot that the acceptors already promised.
+    /// Starts a client that skips the prepare phase. It reuses the ballot that the acceptors
+    /// promised in the completed round of client `from`, which runs on the same node.
     fn continue_from(&mut self, from: usize) {
         let before = &mut self.clients[from];
         let Some((ballot, current)) = before.next.take() else { return };
@@ -395,7 +396,8 @@ impl Simulation {
         self.in_flight.retain(is_there);
     }
 
-    /// Wipes one replica, unless another is still recovering. Losing two at once can lose data.
+    /// Wipes a random replica, unless another replica is still recovering. Wiping two replicas at
+    /// the same time could legitimately lose data.
     fn lose_data(&mut self) {
         if self.replicas.iter().any(|replica| replica.is_recovering) {
             return;

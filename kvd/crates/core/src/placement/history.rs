@@ -44,18 +44,20 @@ use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-/// The maximum number of active layouts. At this limit, changes are rejected, except for the
-/// removal of a node, which is how an operator unblocks the cluster.
+/// The maximum number of active layouts. At this limit, all changes except node removals are
+/// rejected. Removals are exempt because an operator may need one to unblock a stalled transition.
 pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
-/// The maximum number of active layouts for a change that only updates addresses. Nodes make such
-/// changes automatically and must not become unreachable because another node stays down.
+/// The maximum number of active layouts for a change that only updates node addresses. The limit is
+/// higher than usual because nodes make these changes automatically. A node that changed its
+/// address must not stay unreachable just because another node is down and stalls the transitions.
 pub const ACTIVE_LAYOUTS_FOR_ADDRESS_MAX: usize = 32;
 
-/// The maximum number of layouts that a node can track, limited by the width of the bit set. Each
-/// side of a network partition may reach [`ACTIVE_LAYOUTS_MAX`]. In addition, with concurrent
-/// changes each node merges those that it has received so far. These intermediate merges can differ
-/// between nodes and remain until the history settles.
+/// The maximum number of layouts that a node can track, which is the width of the bit set. It must
+/// be well above [`ACTIVE_LAYOUTS_MAX`], because each side of a network partition may reach that
+/// limit. Concurrent changes also produce intermediate merge layouts, since each node merges the
+/// changes that it has received so far. The intermediate layouts can differ between nodes and
+/// remain active until the history settles.
 const LAYOUTS_MAX: usize = BitSet::BITS as usize;
 
 /// A bit set of layouts or configs, indexed by position.
@@ -68,9 +70,9 @@ pub const PAST_LAYOUTS_MAX: usize = 1024;
 /// The number of most recent superseded layouts whose notes are retained.
 pub const NOTES_MAX: usize = 64;
 
-/// The amount by which settling advances the stamp of the rebalancing settings. The jump ensures
-/// that settings changed concurrently on other nodes, for the transition that just ended, do not
-/// outlive it.
+/// The amount by which the stamp of the rebalancing settings is advanced when a layout settles. The
+/// large increment makes the reset win over any concurrent update that another node made for the
+/// transition that just ended.
 const SETTLE_STAMP_INCREMENT: u64 = 1 << 16;
 
 /// The reason a layout history cannot be built or extended.
@@ -109,27 +111,27 @@ pub struct PastLayout {
     pub ended_at_ms: u64,
 }
 
-/// The record of a settled layout.
+/// Metadata about a settled layout: when it settled and which layouts it superseded.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SettledLayout {
     /// The time the layout settled, in Unix milliseconds.
     pub at_ms: u64,
-    /// The superseded layouts that preceded it, oldest first.
+    /// The superseded layouts that preceded the settled layout, oldest first.
     pub past: Vec<PastLayout>,
 }
 
-/// The operator's settings for rebalancing.
+/// The rebalancing settings that an operator can change.
 ///
-/// When two versions conflict, the greater one wins. That is the one with the later stamp, and ties
-/// are broken identically on all nodes.
+/// Conflicting versions are resolved by this type's ordering: the version with the higher stamp
+/// wins, and ties are broken identically on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RebalanceControl {
     /// A logical clock that increases with every change to the settings.
     pub stamp: u64,
     /// Whether rebalancing is paused.
     pub paused: bool,
-    /// The rate at which a node may receive data, in bytes per second. 0 means unlimited, and
-    /// `None` means the limit that the node was started with.
+    /// The maximum rate at which a node may receive data, in bytes per second. 0 means unlimited,
+    /// and `None` means that each node uses its startup configuration.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -145,12 +147,13 @@ pub struct History {
     head: usize,
     settled: BTreeMap<LayoutId, SettledLayout>,
     marks: TransitionMarks,
-    /// The newest layout that each node has acknowledged. A node that is not a member of that
-    /// layout acknowledges it only after handing off all its data.
+    /// The newest layout that each node has acknowledged. A leaving node acknowledges the layout
+    /// that removes it only after handing off all its data.
     acknowledged: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
-    /// A lazily computed list of the partitions that have more than one config. A change usually
-    /// affects few partitions, and the progress of a transition does not change the list.
+    /// A lazily computed list of the partitions that have more than one replica config. The list is
+    /// cached because a change usually affects few partitions, and the list stays constant while a
+    /// transition progresses.
     in_transition: Arc<OnceLock<Vec<KeyspacePartition>>>,
 }
 
@@ -165,7 +168,7 @@ impl PartialEq for History {
 }
 
 impl History {
-    /// Creates the history of a cluster that has had only one layout.
+    /// Creates a history that contains only the cluster's initial layout.
     pub fn new(first: Layout) -> Self {
         let settled = BTreeMap::from([(first.id(), SettledLayout::default())]);
         Self {
@@ -180,11 +183,11 @@ impl History {
         }
     }
 
-    /// Builds a history from parts received from a peer or loaded from disk.
+    /// Builds a history from its components, as received from a peer or loaded from disk.
     ///
     /// # Errors
     ///
-    /// Fails if there are no layouts or too many, or if the layouts cannot be merged.
+    /// Fails if there are no layouts, if there are too many, or if the layouts cannot be merged.
     pub fn from_parts(
         layouts: Vec<Arc<Layout>>,
         settled: BTreeMap<LayoutId, SettledLayout>,
@@ -264,13 +267,14 @@ impl History {
         &self.settled
     }
 
-    /// Returns the sync and close progress of all nodes.
+    /// Returns the transition marks, which record the partitions that each node has synced or
+    /// closed.
     pub fn marks(&self) -> &TransitionMarks {
         &self.marks
     }
 
-    /// Returns the newest layout that each node has acknowledged. For a node that is not a member
-    /// of that layout, the entry means that it has handed off all its data.
+    /// Returns the newest layout that each node has acknowledged. If a node is not a member of the
+    /// acknowledged layout, the entry means that the node has handed off all its data.
     pub fn acknowledged(&self) -> &BTreeMap<Uid, LayoutId> {
         &self.acknowledged
     }
@@ -280,7 +284,8 @@ impl History {
         self.control
     }
 
-    /// Returns whether the layout is active or is a known superseded layout.
+    /// Returns whether the history contains the layout `id`, either as an active layout or as a
+    /// superseded one.
     pub fn knows_layout(&self, id: LayoutId) -> bool {
         self.position(id).is_some() || self.is_past(id)
     }
@@ -316,10 +321,12 @@ impl History {
         self.layouts.iter().any(|layout| layout.is_lost(uid))
     }
 
-    /// Returns whether `me` should accept that it has been removed, given the nodes that reported
-    /// its removal. This requires more than half of the other members of the newest layout that
-    /// `me` knows. A single node may not know yet that the removal was reverted. Nodes that are
-    /// also leaving do not count, because they may be gone before they are asked.
+    /// Returns whether node `me` should accept that it has been removed from the cluster.
+    /// `reported_by` contains the nodes that reported the removal.
+    ///
+    /// A majority of the other members of the newest layout must confirm the removal, because a
+    /// single node may not have learned yet that the removal was reverted. Nodes that are also
+    /// leaving do not count, because they may shut down before they can be queried.
     pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
         let stay = self.head().members().iter().map(|member| member.uid).filter(|uid| *uid != me);
         let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
@@ -333,7 +340,8 @@ impl History {
 
     // === Extending the history ===
 
-    /// Returns the history extended by a child of the newest layout.
+    /// Returns a copy of the history extended with `child`, which must be a child of the newest
+    /// layout.
     ///
     /// # Errors
     ///
@@ -357,12 +365,13 @@ impl History {
         Self::build(layouts, settled, marks, left, self.control)
     }
 
-    /// Merges this history with a peer's. The merge is commutative and loses no information from
-    /// either side.
+    /// Merges this history with a peer's history. The merge is commutative and loses no information
+    /// from either side.
     ///
     /// # Errors
     ///
-    /// Fails if the layouts belong to different clusters or are too many in total.
+    /// Fails if the layouts belong to different clusters, or if the merged history would contain
+    /// too many layouts.
     pub fn merge(&self, other: &Self) -> Result<Self, HistoryError> {
         if self == other {
             return Ok(self.clone());
@@ -396,9 +405,8 @@ impl History {
         Ok(next)
     }
 
-    /// Merges layout acknowledgements, keeping the later one for each node. The later one is for
-    /// the layout that is higher in the lattice, which need not be the deeper one or the one with
-    /// the greater ID.
+    /// Merges layout acknowledgements, keeping the most recent one for each node. Recency is
+    /// determined by the layouts' order in the lattice, not by their depth or ID.
     fn merge_acknowledgements(&mut self, other: &BTreeMap<Uid, LayoutId>) {
         for (uid, theirs) in other {
             let ours = self.acknowledged.get(uid).and_then(|ours| self.position(*ours));
@@ -434,8 +442,8 @@ impl History {
         !waits && self.settle_now(now_ms)
     }
 
-    /// Works like [`Self::settle`], but considers only the given partitions. Simulations that model
-    /// part of the ring use this.
+    /// Settles the newest layout like [`Self::settle`], but checks only the given partitions. Used
+    /// by simulations that model only part of the ring.
     pub fn settle_among(
         &mut self,
         now_ms: u64,
@@ -456,8 +464,8 @@ impl History {
         true
     }
 
-    /// Drops the ancestors of the newest settled layout that every other layout either precedes or
-    /// follows.
+    /// Drops superseded layouts. Finds the newest settled layout that is not concurrent with any
+    /// other layout, and drops all its predecessors.
     fn prune(&mut self) {
         let base = (0..self.layouts.len()).rev().find(|&at| {
             let others = (0..self.layouts.len()).filter(|&other| other != at);
@@ -551,9 +559,9 @@ fn sort_topologically(
     (order.iter().map(|at| Arc::clone(&all[*at])).collect(), below)
 }
 
-/// Returns, for each layout, the set of layouts that strictly precede it. A layout precedes another
-/// if all its changes are among the other's. Of two layouts with the same changes, the one that
-/// sorts first precedes the other.
+/// Computes, for each layout, the set of layouts that strictly precede it. Layout A precedes layout
+/// B if B includes all of A's changes. If two layouts include the same changes, their order in
+/// `all` breaks the tie.
 fn predecessors(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, SettledLayout>) -> Vec<BitSet> {
     // The IDs of each layout and all its ancestors.
     let mut ancestries: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
@@ -608,8 +616,8 @@ fn find_heads(below: &[BitSet]) -> Vec<usize> {
     (0..below.len()).filter(|at| covered >> at & 1 == 0).collect()
 }
 
-/// Returns the newest changes that these heads represent. Merges are expanded into their parents,
-/// so that the same changes always produce the same merge.
+/// Returns the layouts to use as parents when merging `heads`. A head that is itself a merge is
+/// replaced by its parents, so that the same set of changes always produces the same merge layout.
 fn underlying_changes<'a>(
     all: &'a [Arc<Layout>],
     below: &[BitSet],

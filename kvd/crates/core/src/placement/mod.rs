@@ -1,11 +1,11 @@
-//! Which nodes hold which keys, including while data is moving.
+//! Data placement: determines which nodes store each key, including during rebalancing.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`member`] | A cluster member as the layout records it |
+//! | [`member`] | The layout's record of a cluster member |
 //! | [`table`] | The assignment of partitions to replicas |
 //! | [`layout`] | The replicated document of members, keyspaces and tables |
-//! | [`planner`] | Computes balanced tables |
+//! | [`planner`] | Computation of balanced partition tables |
 //! | [`history`] | The active layouts during a transition |
 //! | [`partners`] | The replicas that a moved copy must synchronize with |
 //! | [`preference`] | A key's replica sets and fallbacks |

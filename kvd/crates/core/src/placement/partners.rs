@@ -1,25 +1,26 @@
-//! Selects the replicas that a copy must synchronize with before it counts as complete, or before
-//! an old copy is dropped.
+//! Selects the replicas that a node must synchronize with before its copy of a partition counts as
+//! complete, or before it drops an old copy.
 //!
 //! Any N-W+1 replicas together hold every write that was acknowledged with the keyspace's W.
-//! However, a request may ask for fewer acknowledgements, and its write may then exist on any
-//! single replica. A copy must therefore synchronize with all live replicas. A dead replica is
-//! skipped if the others are sufficient, because a transition would otherwise wait forever for a
-//! node that never returns.
+//! However, a request may use a smaller W, and its write may then exist on only one replica. A node
+//! must therefore synchronize with all live replicas. A dead replica is skipped if the live
+//! replicas are sufficient, because the transition would otherwise wait forever for a node that
+//! never returns.
 
 use crate::id::Uid;
 
-/// The downtime after which a node is treated as dead. A restart takes less time. If the node
-/// returns later, anti-entropy propagates the writes that only it has.
+/// How long a node must be down before it is treated as dead. The threshold is longer than a normal
+/// restart. If the node returns later, anti-entropy propagates any writes that exist only on that
+/// node.
 pub const DEAD_AFTER_MS: u64 = 10_000;
 
-/// The state of a replica, as seen by a node that needs to synchronize with it.
+/// The state of a sync partner: a replica that this node needs to synchronize with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartnerState {
     /// The replica is reachable.
     Available,
-    /// The replica is reachable but has lost data. It is synchronized with, but does not count
-    /// toward the required number.
+    /// The replica is reachable but has lost data. It is still selected for synchronization, but
+    /// does not count toward the required number of partners.
     LostData,
     /// The replica is temporarily unreachable, because its connection broke or it is starting.
     Unreachable,
@@ -28,8 +29,8 @@ pub enum PartnerState {
 }
 
 impl PartnerState {
-    /// Returns the state of a replica without a connection. `down_ms` is how long it has been down,
-    /// or `None` if it is not known to be down.
+    /// Classifies a disconnected replica as unreachable or dead. `down_ms` is how long the replica
+    /// has been down, or `None` if it has not been marked down.
     pub fn disconnected(down_ms: Option<u64>) -> Self {
         match down_ms {
             Some(ms) if ms >= DEAD_AFTER_MS => Self::Dead,
@@ -38,13 +39,14 @@ impl PartnerState {
     }
 }
 
-/// Selects the candidates to synchronize with. At least `needed` of them must be intact, so that
-/// they hold every acknowledged write. All reachable candidates are selected, so that no write
-/// stored on a single replica is missed.
+/// Selects the replicas to synchronize with. At least `needed` of the selected replicas must be
+/// intact, so that together they hold every acknowledged write. All reachable candidates are
+/// selected, so that writes stored on only one replica are not missed.
 ///
 /// # Errors
 ///
-/// Fails if synchronization must wait. The error contains the node to wait for, if there is one.
+/// Fails if synchronization cannot start yet. The error contains the node to wait for, if there is
+/// one.
 pub fn select_partners(
     candidates: &[(Uid, PartnerState)],
     needed: usize,

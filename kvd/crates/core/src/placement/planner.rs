@@ -1,23 +1,23 @@
 //! The planner, which assigns partitions to nodes.
 //!
 //! The planner uses only integer arithmetic and orders nodes only by UID, so every node computes
-//! the same table for the same cluster. The constraints are that no node stores a partition twice
-//! and that no zone stores more than a given number of its replicas. They form a flow network from
-//! nodes through zones to partitions, as in Garage. The fractional plan in which every partition
-//! gives each node share/Q satisfies all constraints, so any integer targets near the shares can be
-//! met exactly. Planning has three steps:
+//! the same table for the same cluster. There are two constraints: no node stores a partition
+//! twice, and no zone stores more than a fixed number of a partition's replicas. As in Garage, the
+//! constraints are modelled as a flow network from nodes through zones to partitions. A fractional
+//! solution always exists (each partition assigns share/Q to each node), so any integer targets
+//! close to the shares can be met exactly. Planning has three steps:
 //!
-//! 1. *Shares*: compute what each node should store, by weight, subject to the node and zone caps.
-//! 2. *Targets*: round the shares to integers. A node whose load is within a tolerance band keeps
-//!    it.
-//! 3. *Return*, *fill*, *take*, *augment*: restore dropped replicas where that costs no move, fill
-//!    holes, take replicas from overloaded nodes, and resolve the remainder along shortest
-//!    augmenting paths.
+//! 1. *Shares*: compute each node's fair share by weight, subject to the node and zone caps.
+//! 2. *Targets*: round the shares to integers. A node whose current load is within a tolerance band
+//!    keeps that load.
+//! 3. *Assignment*: restore dropped replicas where this requires no data movement, fill empty table
+//!    entries, take replicas from overloaded nodes, and resolve the remaining deficits along
+//!    shortest augmenting paths.
 //!
-//! A move is a replica on a node that did not store the partition before. Each phase of step 3 uses
-//! only shortest paths: first those with no move, then those with one move, then the rest in order
-//! of length. By the successive shortest path theorem, no table with these targets moves fewer
-//! replicas.
+//! A *move* assigns a replica to a node that did not store the partition before. Step 3 applies
+//! only shortest paths: first paths with no move, then paths with one move, then the rest in order
+//! of length. By the successive shortest path theorem, no other table with the same targets
+//! requires fewer moves.
 
 mod flow;
 mod hashing;
@@ -37,27 +37,29 @@ use target::{TargetInputs, Utilization};
 /// The base-2 logarithm of the maximum number of partitions.
 pub const BITS_MAX: u32 = 20;
 
-/// The minimum average number of replicas per node, below which partitions are split. With 64 to
-/// 128 replicas per node, shares round to within a few percent, a lost node is rebuilt from and to
-/// most other nodes, and there are few distinct sets of nodes whose simultaneous failure loses
-/// data.
+/// The minimum average number of partition replicas per node. If the average falls below this
+/// value, partitions are split. A range of 64 to 128 replicas per node has three benefits. Rounding
+/// errors in the shares stay within a few percent. The work of rebuilding a lost node is spread
+/// over most other nodes. Finally, few distinct combinations of simultaneous node failures cause
+/// data loss.
 const REPLICAS_PER_NODE_MIN: u64 = 64;
 
-/// The number of random draws for a hole before the pool is scanned sequentially.
+/// The number of random candidates to try for an empty table entry before falling back to a
+/// sequential scan of the candidate pool.
 const DRAWS_MAX: usize = 16;
 
-/// The maximum number of pool entries scanned for one hole. Augmenting paths fill any remaining
-/// holes.
+/// The maximum number of candidates to scan for one empty table entry. Entries that remain empty
+/// are filled later by augmenting paths.
 const POOL_SCAN_MAX: usize = 4096;
 
 /// The reason a partition table cannot be planned.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PlanError {
     /// There are fewer nodes than the replication factor.
-    #[error("N={n} needs {n} nodes, but the cluster has {members}")]
+    #[error("replication factor N={n} needs {n} nodes, but the cluster has {members}")]
     TooFewMembers { n: u8, members: usize },
-    /// There are more nodes than a table can address. A slot has 16 bits, and one value is reserved
-    /// for an empty entry.
+    /// There are more nodes than a table can address. Slots are 16-bit values, and one value is
+    /// reserved for empty entries.
     #[error("too many nodes for a partition table: {members} exceeds the limit of {max}")]
     TooManyMembers { members: usize, max: usize },
     /// The replication factor is zero.
@@ -74,14 +76,14 @@ pub enum PlanError {
     PreviousPartitions { found: usize, expected: usize },
 }
 
-/// Plans a table with `n` replicas for each of 2^`bits` partitions. Slots are indexes into
-/// `members`. The replicas of a partition span at least `spread` zones, or all zones if there are
-/// fewer.
+/// Plans a partition table with 2^`bits` partitions and `n` replicas per partition. Slots are
+/// indexes into `members`. The replicas of a partition span at least `spread` zones, or all zones
+/// if there are fewer.
 ///
-/// `previous` is the current table, expressed in the slots of `members` (see
-/// [`Table::relabelled`]), and may have a different N. Its assignments are kept where balance and
-/// zones allow. Every target is met exactly and every partition has `n` replicas. No zone stores
-/// more replicas of a partition than the spread allows, unless the other zones are too small.
+/// `previous` is the current table, relabelled with the slots of `members` (see
+/// [`Table::relabelled`]), and may have a different N. Its assignments are kept as far as balance
+/// and the zone constraints allow. Every node's target load is met exactly. No zone stores more
+/// replicas of a partition than the spread allows, unless the other zones are too small.
 ///
 /// # Errors
 ///
@@ -100,13 +102,13 @@ pub fn plan(
     Ok(plan.finish())
 }
 
-/// Returns the fair share of each member, in the order of `members`. The shares are weighted
-/// max-min fair, subject to no node storing a partition twice and no zone storing more of its
-/// replicas than the spread allows. They sum to exactly n·2^`bits`.
+/// Computes the fair share of each member, in the order of `members`. The shares are weighted
+/// max-min fair and sum to exactly n·2^`bits`. They respect two constraints: no node stores a
+/// partition twice, and no zone stores more replicas of a partition than the spread allows.
 ///
 /// # Errors
 ///
-/// Fails for the same reasons as [`plan`].
+/// Fails for the same reasons as [`plan_table`].
 pub fn fair_shares(
     members: &[Member],
     n: u8,
@@ -117,14 +119,14 @@ pub fn fair_shares(
     Ok(compute_shares(&Zones::new(members, n, spread), members, n, bits))
 }
 
-/// Returns the imbalance caused by the zone constraint: the highest ratio of a node's share to the
-/// share that its weight alone would give it, in parts per million. 1,000,000 means no imbalance.
-/// Operators should compare this for the current and the proposed `spread` before raising it,
-/// because a single node in an additional zone may have to store a replica of every partition.
+/// Returns the load imbalance caused by the zone constraint, in parts per million. The imbalance is
+/// the highest ratio of any node's constrained share to its purely weight-based share, so 1,000,000
+/// means no imbalance. Operators should check this value before raising `spread`, because the only
+/// node in a small zone may be forced to store a replica of every partition.
 ///
 /// # Errors
 ///
-/// Fails for the same reasons as [`plan`].
+/// Fails for the same reasons as [`plan_table`].
 pub fn max_imbalance_ppm(
     members: &[Member],
     n: u8,
@@ -184,7 +186,7 @@ fn check(
 /// A partition table under construction. Loads and targets are measured in replicas.
 struct Plan<'a> {
     members: &'a [Member],
-    /// The previous table. Keeping one of its replicas costs no move.
+    /// The previous table. Keeping a replica where this table has it requires no data movement.
     previous: Option<&'a Table>,
     zones: Zones,
     n: usize,
@@ -194,13 +196,14 @@ struct Plan<'a> {
     load: Vec<usize>,
     /// Q rows of n entries, each either a slot or [`EMPTY`].
     entries: Vec<u16>,
-    /// Whether a member's replica was dropped and can therefore be restored without a move.
+    /// Whether any existing replica was dropped from the table. Such a replica can be restored
+    /// without moving data.
     dropped: bool,
 }
 
 impl<'a> Plan<'a> {
-    /// Keeps the assignments of `previous` that satisfy the current constraints, and computes the
-    /// targets.
+    /// Initializes a plan from the assignments in `previous` that satisfy the current constraints,
+    /// and computes each node's target load.
     fn start(
         previous: Option<&'a Table>,
         members: &'a [Member],
@@ -231,7 +234,8 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Meets the targets with the minimum number of moves.
+    /// Assigns replicas until every node reaches its target load, moving as few replicas as
+    /// possible.
     fn solve(&mut self) {
         if self.dropped {
             // The choice of which replica to drop from a crowded row was a heuristic. Correct it
@@ -263,7 +267,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Drops replicas from zones that store too many replicas of a partition, starting with the
+    /// Evicts replicas from zones that exceed the per-zone cap for a partition, starting with the
     /// most loaded node.
     fn evict(&mut self) {
         for partition in 0..self.q {
@@ -287,9 +291,9 @@ impl<'a> Plan<'a> {
         zones.find(|&zone| self.copies_in(partition, zone) > self.zones.cap)
     }
 
-    /// Fills each hole with a random eligible node, chosen with probability proportional to its
-    /// deficit. Heavily weighted nodes therefore share partitions with all other nodes, rather than
-    /// with each other in the first rows.
+    /// Fills each empty table entry with a random eligible node, chosen with probability
+    /// proportional to the node's deficit. The randomness makes heavily weighted nodes share
+    /// partitions with all other nodes, instead of being grouped together in the first rows.
     fn fill_holes(&mut self) {
         let mut pool = self.shuffled_deficit_pool();
         for partition in 0..self.q {
@@ -303,7 +307,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns a shuffled pool that contains each node once for every replica it lacks.
+    /// Returns a shuffled pool of candidate nodes. Each node appears once for every replica that it
+    /// needs to reach its target.
     fn shuffled_deficit_pool(&self) -> Vec<u16> {
         let lacking = (0..self.members.len()).filter(|&slot| self.deficit(slot) > 0);
         let mut pool: Vec<u16> =
@@ -314,8 +319,8 @@ impl<'a> Plan<'a> {
         pool
     }
 
-    /// Removes and returns a node from `pool` that fits this table entry, or `None` if none is
-    /// found.
+    /// Finds a node in `pool` that can fill the given table entry, and removes it from the pool.
+    /// Returns `None` if no suitable node is found.
     fn draw(&self, pool: &mut Vec<u16>, partition: usize, position: usize) -> Option<usize> {
         if pool.is_empty() {
             return None;
@@ -376,7 +381,7 @@ impl<'a> Plan<'a> {
         &self.entries[partition * self.n..][..self.n]
     }
 
-    /// Returns the slots in a row, skipping holes.
+    /// Returns the member slots in a partition's row, skipping empty entries.
     fn slots(&self, partition: usize) -> impl Iterator<Item = usize> {
         let row = self.row(partition).iter();
         row.filter(|&&slot| slot != EMPTY).map(|&slot| usize::from(slot))
@@ -386,8 +391,8 @@ impl<'a> Plan<'a> {
         self.row(partition).contains(&(slot as u16))
     }
 
-    /// Returns whether `slot` stored `partition` in the previous table, in which case assigning it
-    /// costs no move.
+    /// Returns whether `slot` stored `partition` in the previous table. If it did, assigning the
+    /// partition to it moves no data.
     fn held_before(&self, partition: usize, slot: usize) -> bool {
         self.previous.is_some_and(|table| table.row(partition as u32).contains(&(slot as u16)))
     }
@@ -405,7 +410,8 @@ impl<'a> Plan<'a> {
         self.target[slot].saturating_sub(self.load[slot])
     }
 
-    /// Returns whether `slot` may be added to the row, replacing `leaving` if given.
+    /// Returns whether `slot` can be added to the partition's row without violating a constraint.
+    /// `leaving` is the slot that it would replace, if any.
     fn fits(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
         let zone = self.zones.zone_of(slot);
         let makes_room = leaving.is_some_and(|leaving| self.zones.zone_of(leaving) == zone);
@@ -424,8 +430,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Iterates over all partitions in an order specific to the node. With a common order, nodes
-    /// would take adjacent partitions from the same donors.
+    /// Iterates over all partitions in a pseudo-random order derived from the node's UID. If all
+    /// nodes used the same order, they would take adjacent partitions from the same donors.
     fn probe_order(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
         let uid = self.members[slot].uid;
         let (start, step, q) = (mix(uid, 0) as usize, mix(uid, 1) as usize | 1, self.q);

@@ -14,10 +14,10 @@ pub struct WriteSet {
     pub needed: u8,
 }
 
-/// The maximum number of fallbacks for a key. A write needs at most one fallback for each of its N
-/// replicas, so 16 tolerate the loss of all 7 primaries and 9 fallbacks. Beyond that, the write
-/// fails instead of trying every node of a mostly unavailable cluster. The limit also bounds the
-/// memory that a request allocates.
+/// The maximum number of fallbacks for a key. A write needs at most one fallback per replica, so 16
+/// fallbacks are enough even if all 7 primaries and 9 fallbacks are down. With more failures, the
+/// write fails instead of trying every node of a mostly unavailable cluster. The limit also bounds
+/// the memory that a request allocates.
 pub const FALLBACKS_MAX: usize = 16;
 
 /// The nodes responsible for a key, in order of preference.
@@ -29,55 +29,56 @@ pub struct PreferenceList {
     pub fallbacks: Vec<Uid>,
 }
 
-/// Returns the preference list of `token` for replication factor `n`, which a keyspace of `layout`
-/// must use.
+/// Builds the preference list of `token` for replication factor `n`. Some keyspace in `layout` must
+/// use that replication factor.
 ///
-/// Fallbacks are the non-primary members in the order in which they appear in the following rows,
-/// as when Dynamo walks the ring (SOSP '07, section 4.6). Adjacent partitions get different orders,
-/// so the hints for a failed node are spread over many nodes. Members that store no partitions come
-/// last, ordered by UID.
+/// Fallbacks are the non-primary members, ordered by their first appearance in the subsequent
+/// partitions, as in Dynamo's ring walk (SOSP '07, section 4.6). Adjacent partitions get different
+/// orders, so the hints for a failed node are spread over many nodes. Members that store no
+/// partitions come last, ordered by UID.
 pub fn preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
     let primaries = primary_slots(layout, n, token);
     let fallbacks = fallback_slots(layout, n, layout.partition_of(token), &primaries);
     PreferenceList { primaries: uids(layout, &primaries), fallbacks: uids(layout, &fallbacks) }
 }
 
-/// Returns only the primaries from [`preference_list`]. A request needs nothing else while they are
-/// up.
+/// Returns the primary replicas of `token` in preference order, without computing the fallbacks.
+/// See [`build_preference_list`].
 ///
-/// The primaries are the row of the token's partition, rotated by token bits that do not select the
-/// partition. All replicas of a partition therefore coordinate an equal share of its keys, without
-/// a role that the table would have to store and the planner would have to balance.
+/// The order is the partition's table row, rotated by the low bits of the token. Each replica
+/// therefore coordinates an equal share of the partition's keys, and the planner does not need to
+/// assign or balance a coordinator role.
 pub fn primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
     uids(layout, &primary_slots(layout, n, token))
 }
 
-/// The replica sets that serve a key's requests, both during rebalancing and outside it.
+/// The replica sets that serve a key's requests. A key has one set normally, and may have several
+/// during rebalancing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaSets {
-    /// The origin layout of the config that reads use.
+    /// The ID of the layout that introduced the replica config used for reads.
     pub read_layout: LayoutId,
-    /// The replicas to read from, in preference order, excluding those that are lost or have closed
-    /// the config.
+    /// The replicas to read from, in preference order. Replicas that are lost or have closed the
+    /// config are excluded.
     pub read: Vec<Uid>,
     /// The replicas in `read` that have not yet received the writes made under earlier configs.
     pub unsynced: Vec<Uid>,
     /// The number of responses that a read waits for.
     pub r: u8,
-    /// The number of acknowledgements that a write needs in the set that is read.
+    /// The write quorum of the replica set used for reads.
     pub w: u8,
-    /// Every replica set that a write must reach, starting with the set that is read.
+    /// All replica sets that a write must reach. The set used for reads comes first.
     pub write: Vec<WriteSet>,
     /// The origin layouts of the sets in `write`; empty if no transition is in progress.
     pub origins: Vec<LayoutId>,
-    /// The replicas of all sets, starting with those of the set that is read.
+    /// The replicas of all sets. The members of the set used for reads come first.
     pub primaries: Vec<Uid>,
 }
 
 impl ReplicaSets {
-    /// Returns the replicas that a strict read may query if it waits for `needed` responses. An
-    /// unsynced replica may respond as long as every quorum also includes a synced one. If a
-    /// request's own R is too small to guarantee that, only synced replicas are queried.
+    /// Returns the replicas that a strict read with quorum `needed` may query. Unsynced replicas
+    /// are included only if every possible quorum also contains a synced replica. If the request's
+    /// R is too small to guarantee this, only synced replicas are returned.
     pub fn readers(&self, needed: u8) -> Vec<Uid> {
         let (needed, unsynced) = (usize::from(needed), self.unsynced.len());
         let all_may = needed > unsynced || needed + unsynced > self.read.len();
@@ -86,10 +87,10 @@ impl ReplicaSets {
     }
 }
 
-/// Returns the replica sets for a key, or `None` if no active layout has the keyspace. `w`
-/// overrides the keyspace's write quorum.
+/// Computes the replica sets for a key, or returns `None` if no active layout contains the
+/// keyspace. `w` overrides the keyspace's write quorum.
 ///
-/// Reads use the newest readable config that has enough replicas still serving it, because older
+/// Reads use the newest readable config that still has enough replicas serving reads, because older
 /// configs are about to be closed.
 pub fn replica_sets(
     history: &History,
@@ -134,9 +135,9 @@ pub fn replica_sets(
     })
 }
 
-/// Returns up to [`FALLBACKS_MAX`] fallbacks for these primaries, in order. The list is empty if
-/// the layout does not have the keyspace. The table is chosen by the keyspace's N in `layout`,
-/// which may differ from its N when the request started.
+/// Returns up to [`FALLBACKS_MAX`] fallbacks for a key with the given primaries, in preference
+/// order. The list is empty if `layout` does not contain the keyspace. The keyspace's replication
+/// factor is taken from `layout`, and may have changed since the request started.
 pub fn fallbacks_for(
     layout: &Layout,
     keyspace: KeyspaceId,

@@ -4,8 +4,8 @@ use crate::id::Uid;
 use crate::placement::member::Member;
 use std::collections::BTreeMap;
 
-/// The value of a table entry that no node fills. It appears only during planning and in the output
-/// of [`Table::relabelled`], which the planner uses as the previous table.
+/// The sentinel for a table entry with no node assigned. It appears only during planning and in the
+/// output of [`Table::relabelled`], which the planner uses as its starting table.
 pub const EMPTY: u16 = u16::MAX;
 
 /// The replicas of each partition for one replication factor. Nodes are identified by slot, which
@@ -54,8 +54,8 @@ impl Table {
         self.relabelled_with_replacements(from, to, &BTreeMap::new())
     }
 
-    /// Works like [`Table::relabelled`], but gives the replicas of each replaced node to its
-    /// successor in `replacements`.
+    /// Translates the table's slots like [`Table::relabelled`], and also reassigns the replicas of
+    /// each replaced node to its successor in `replacements`.
     pub(crate) fn relabelled_with_replacements(
         &self,
         from: &[Member],
@@ -74,8 +74,8 @@ impl Table {
         Self { n: self.n, slots }
     }
 
-    /// Returns the table with at least 2^`bits` partitions. Each split partition passes its row on
-    /// to both halves, so no replica moves.
+    /// Returns a copy of the table, split into at least 2^`bits` partitions. Both halves of a split
+    /// partition keep its replicas, so no data moves.
     pub fn split_to(&self, bits: u32) -> Self {
         let (n, mut slots) = (usize::from(self.n), self.slots.clone());
         while slots.len() < n << bits {

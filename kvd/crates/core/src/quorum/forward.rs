@@ -6,21 +6,22 @@ use std::time::Duration;
 /// The retry policy of a forwarded write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Policy {
-    /// A put or delete. Attempts with the same request ID are one write, so the next replica is
-    /// tried even if an earlier one may have applied it.
+    /// The policy for puts and deletes. Attempts with the same request ID are deduplicated, so the
+    /// write is retried on the next replica even if an earlier replica may have applied it.
     Idempotent,
-    /// An add or touch. It is never sent to a second replica if the first may have applied it,
-    /// because a delayed attempt would count twice or undo a later touch.
+    /// The policy for increments and touches. The write is not retried on another replica if an
+    /// earlier replica may have applied it, because a duplicate would increment twice or undo a
+    /// later touch.
     AtMostOnce,
-    /// A write to a linearizable keyspace. After a failed attempt the forwarding node proposes the
-    /// write itself, and the register detects the duplicate.
+    /// The policy for writes to a linearizable keyspace. After a failed attempt, the forwarding
+    /// node proposes the write itself and relies on the register to detect duplicates.
     Linearizable,
-    /// A put in a batch. After a failed attempt it is retried as a single put, which can read the
-    /// key first or use fallbacks.
+    /// The policy for puts in a batch. After a failed attempt, the put is retried individually,
+    /// which allows it to read the key first or to use fallbacks.
     Batched,
 }
 
-/// The reason why an attempt failed.
+/// The reason that an attempt to forward a write failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
     /// The call was not sent, or no valid response arrived.
@@ -57,7 +58,8 @@ impl Attempts {
         }
     }
 
-    /// Records a failed attempt. Returns true if its error is the final result of the write.
+    /// Records a failed attempt. Returns `true` if the attempt's error is final, so that the write
+    /// must not be retried.
     pub fn fail(&mut self, cause: Cause, may_be_applied: bool) -> bool {
         let is_final = match (self.policy, cause) {
             (_, Cause::NoResponse) => false,

@@ -1,16 +1,17 @@
-//! The state machines of quorum requests. Each is fed replies and returns the next steps.
+//! State machines for quorum requests. Each state machine consumes replica responses and returns
+//! the next steps for the caller to perform.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`sizes`] | N, R and W of a request |
-//! | [`route`] | The choice of coordinator, and of the replicas to read |
-//! | [`mod@write`] | A put or delete |
-//! | [`forward`] | The retry policies of forwarded writes |
-//! | [`read`] | A get |
-//! | [`read_many`] | A batch of gets |
-//! | [`value_source`] | The choice of the replica that sends the values of a get |
-//! | [`scan`] | Merges scan pages from several replicas |
-//! | [`pages`] | The choice of the replica that sends the values of a page |
+//! | [`route`] | Coordinator and replica selection |
+//! | [`mod@write`] | Puts and deletes |
+//! | [`forward`] | Retry policies for forwarded writes |
+//! | [`read`] | Single gets |
+//! | [`read_many`] | Batch gets |
+//! | [`value_source`] | Selection of the replica that sends the values for a get |
+//! | [`scan`] | Merging of scan pages from several replicas |
+//! | [`pages`] | Selection of the replica that sends the values for a scan page |
 
 pub mod forward;
 pub mod pages;

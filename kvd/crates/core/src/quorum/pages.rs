@@ -1,5 +1,5 @@
-//! Collects the scan pages that several replicas return for one range of a keyspace. Because most
-//! copies are identical, one replica sends the values and the others send only outlines, which are
+//! Collects the scan pages that several replicas return for one range of a keyspace. Most copies
+//! are identical, so only one replica sends the values. The other replicas send outlines, which are
 //! objects without their values.
 
 use super::scan::{Order, Page};
@@ -31,7 +31,7 @@ impl From<Page> for Page<PageEntry> {
     }
 }
 
-/// The scan pages received so far.
+/// A collector for the scan pages received from the replicas of one range.
 #[derive(Debug)]
 pub struct PageCollector {
     keyspace: KeyspaceId,
@@ -59,9 +59,9 @@ impl PageCollector {
         self.full.push(Page { entries, through: page.through });
     }
 
-    /// Fills in the values of pages that arrived without them. Call this when no requests are in
-    /// flight. Returns the replicas that must be asked again for values, because their copies
-    /// differ or no replica has sent values.
+    /// Fills in the values of pages that contain only outlines, using the values from full pages.
+    /// Call this only when no requests are in flight. Returns the replicas that must be queried
+    /// again for values, either because their copies differ or because no replica has sent values.
     pub fn fill_values(&mut self) -> Vec<Uid> {
         let mut again = Vec::new();
         for (from, page) in std::mem::take(&mut self.outlined) {
@@ -101,7 +101,7 @@ impl PageCollector {
         Some(Page { entries, through })
     }
 
-    /// Returns all pages that have their values.
+    /// Consumes the collector and returns the pages whose values are complete.
     pub fn into_full_pages(self) -> Vec<Page> {
         self.full
     }

@@ -1,25 +1,26 @@
-//! The state machine of one get. It consumes replica responses and decides which replicas to query,
-//! which to repair, and when to respond. It has no clock and performs no I/O. The design follows
-//! Basho's `riak_kv_get_core`.
+//! The state machine for one get. It consumes replica responses and decides which replicas to
+//! query, which to repair, and when to respond. It has no clock and performs no I/O. The design
+//! follows Basho's `riak_kv_get_core`.
 //!
-//! The machine queries R replicas, plus one more for each failure and each hedge. It merges their
-//! copies and responds once R have replied. Stale replicas are sent the merged object.
+//! The state machine queries R replicas, plus one more for each failure and each hedge. It merges
+//! their copies and responds once R replicas have replied. Stale replicas are sent the merged
+//! object.
 //!
-//! With blocking repair, which strict keyspaces use, the merged object is stored on a write quorum
-//! before the response, so that no later get misses what a completed get returned. This is the
-//! second phase of Attiya, Bar-Noy and Dolev (1995). The guarantee requires R > N/2. Copies that
-//! agree are not written back, so with a smaller R one get may see an in-flight write that the next
-//! get, on other replicas, does not.
+//! Strict keyspaces use blocking repair: the merged object is stored on a write quorum before the
+//! response is sent, so that a later get cannot return an older result. This is the second phase of
+//! Attiya, Bar-Noy and Dolev (1995). The guarantee requires R > N/2, because copies that agree are
+//! not written back. With a smaller R, one get may see an in-flight write that a later get misses
+//! by querying other replicas.
 //!
-//! A replica with a corrupt copy rebuilds it before responding (see [`crate::repair::heal`]) and
-//! then counts like any other. A get that needs every replica therefore waits for the rebuild
-//! instead of failing permanently. If the copy cannot be rebuilt, the replica reports that and
-//! counts as failed. The repair that it is then sent leaves a partial copy, which does not count
-//! toward read quorums either.
+//! A replica with a corrupt copy rebuilds the copy before responding (see [`crate::repair::heal`]),
+//! and its response then counts normally. A get that needs every replica therefore waits for the
+//! rebuild instead of failing permanently. If the copy cannot be rebuilt, the replica reports the
+//! corruption and is treated as failed. Read repair then leaves it with a partial copy, which does
+//! not count toward read quorums either.
 //!
-//! During rebalancing, a key has several replica sets, and a get reads from one of them. The result
-//! of a strict get must first be stored on a write quorum of every other set, because a later get
-//! that reads from one of those could otherwise miss it.
+//! During rebalancing, a key has several replica sets, and a get reads from one of them. A strict
+//! get must store its result on a write quorum of every other set before responding, because a
+//! later get that reads from another set could otherwise miss the result.
 
 use crate::id::Uid;
 use crate::placement::preference::WriteSet;
@@ -35,15 +36,15 @@ pub struct ReadSpec {
     pub quorum: Quorum,
     /// The key's replicas, in the order in which to query them.
     pub order: Vec<Uid>,
-    /// The nodes that may hold hints for the replicas, which are queried last; empty in a strict
-    /// keyspace. A fallback without data for the key counts toward R, but does not prove that the
-    /// key is absent.
+    /// The fallback nodes, which may hold hints for the key and are queried after the replicas.
+    /// Empty in a strict keyspace. A fallback that has no data for the key counts toward R, but
+    /// does not prove that the key is absent.
     pub fallbacks: Vec<Uid>,
     /// For blocking repair, the number of replicas that must store the merged object before the
     /// response. `None` means that repair runs in the background.
     pub blocking_repair: Option<u8>,
-    /// For blocking repair, the other active replica sets, each of which must store the result on a
-    /// write quorum.
+    /// The key's other active replica sets. With blocking repair, the result must also be stored on
+    /// a write quorum of each of these sets.
     pub other_sets: Vec<WriteSet>,
 }
 
@@ -81,13 +82,13 @@ pub struct Read {
     failed: BTreeSet<Uid>,
     /// The primaries that sent a copy but do not count toward read quorums.
     ineligible: BTreeSet<Uid>,
-    /// The replicas that failed because their copies are corrupt. They are sent the merged object.
+    /// The replicas that reported a corrupt copy. They are repaired with the merged object.
     corrupt: BTreeSet<Uid>,
     merged: Object,
     repairing: BTreeSet<Uid>,
     repaired: BTreeSet<Uid>,
-    /// The sets that must store the merged object before the response. This is filled in when the
-    /// read quorum is met.
+    /// The replica sets in which a write quorum must store the merged object before the response is
+    /// sent. The list is populated when the read quorum is met.
     required_sets: Vec<WriteSet>,
     phase: Phase,
 }
@@ -128,9 +129,9 @@ impl Read {
         (read, steps)
     }
 
-    /// Processes a replica's copy. `is_eligible` is whether the copy is known to be complete and so
-    /// counts toward the read quorum. Returns the next steps and, if the copy does not count, the
-    /// reason.
+    /// Processes a replica's response. `is_eligible` indicates whether the copy is known to be
+    /// complete and therefore counts toward the read quorum. Returns the next steps and, if the
+    /// copy does not count, the reason.
     pub fn handle_response(
         &mut self,
         from: Uid,
@@ -176,9 +177,9 @@ impl Read {
         }
     }
 
-    /// Processes a copy from a replica that lost data, whose contents are valid but may be
-    /// incomplete. In a strict keyspace, the copy does not count. In a sloppy keyspace, it counts
-    /// like a fallback's copy and does not prove that the key is absent.
+    /// Processes a copy from a replica that lost data. Such a copy is valid but may be missing
+    /// writes. In a strict keyspace, it does not count toward the quorum. In a sloppy keyspace, it
+    /// counts toward R but does not prove that the key is absent.
     pub fn reply_ineligible(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
             self.ineligible.insert(from);
@@ -211,9 +212,9 @@ impl Read {
         }
     }
 
-    /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count,
-    /// because treating it as an absent key could hide a value. The replica is sent the merged
-    /// object once there is one.
+    /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count
+    /// toward the quorum, because treating it as an absent key could hide a value. The replica is
+    /// repaired as soon as a merged object is available.
     pub fn reply_corrupt(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.contains(&from) {
             return Vec::new();
@@ -226,7 +227,8 @@ impl Read {
         steps
     }
 
-    /// Queries or repairs one more replica because the outstanding requests are slow.
+    /// Sends a hedged query or repair to one more replica. Called when the outstanding requests are
+    /// slow.
     pub fn hedge(&mut self) -> Vec<ReadStep> {
         match self.phase {
             Phase::Querying if self.next < self.spec.order.len() => self.query_next(),
@@ -267,8 +269,8 @@ impl Read {
         &self.merged
     }
 
-    /// Returns each replica's copy as received, or the merged object if a blocking repair has
-    /// replaced it.
+    /// Returns the copy received from each replica. After a blocking repair, the replica's entry is
+    /// the merged object.
     pub fn copies(&self) -> &SmallMap<Uid, Object> {
         &self.copies
     }
@@ -347,8 +349,8 @@ impl Read {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
     }
 
-    /// Returns whether R nodes have responded and, if none has the key, at least one of them is a
-    /// primary that counts toward read quorums.
+    /// Returns whether the read quorum is met. R nodes must have responded. If none of them has the
+    /// key, at least one must also be a primary that counts toward read quorums.
     fn is_quorum_met(&self) -> bool {
         self.has_enough_responses()
             && (!self.merged.clock().is_empty() || self.eligible_responses() > 0)
@@ -394,8 +396,8 @@ impl Read {
         steps
     }
 
-    /// Sends the merged object to up to `count` replicas in `among` that have not responded, have
-    /// not failed and are not being repaired.
+    /// Sends the merged object to up to `count` idle replicas in `among`. A replica is idle if it
+    /// has not responded, has not failed and is not being repaired.
     fn repair_idle(&mut self, count: usize, among: &[Uid]) -> Vec<ReadStep> {
         let busy = |uid: &Uid| {
             self.copies.contains_key(uid)
@@ -434,7 +436,7 @@ mod tests {
         })
     }
 
-    /// Returns an object with the writes 1..=`writes` as siblings, each from a different actor.
+    /// Returns an object with `writes` siblings, each written by a different actor.
     fn copy(writes: u64) -> Object {
         let mut object = Object::default();
         for write in 1..=writes {

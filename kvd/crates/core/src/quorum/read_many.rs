@@ -1,10 +1,10 @@
-//! The state machine of a batch of gets. It consumes replica responses, decides which keys to
+//! The state machine for a batch of gets. It consumes replica responses, decides which keys to
 //! request from which replicas, and reports the result for each key. It has no clock and performs
 //! no I/O.
 //!
-//! Each key is requested from enough replicas that their agreement is conclusive, plus one more for
-//! each hedge. If a key's copies differ or too few replicas respond, the key is read again by an
-//! individual get, which performs read repair.
+//! Each key is requested from a quorum of replicas, plus one more for each hedge. If the copies
+//! match, they are the result. If they differ or too few replicas respond, the key is read again by
+//! an individual get, which performs read repair.
 
 use crate::id::Uid;
 use crate::quorum::route::BatchReaders;
@@ -29,7 +29,7 @@ pub enum KeyResult {
 #[derive(Debug)]
 pub struct ReadMany {
     keys: Vec<KeyState>,
-    /// The number of keys outstanding at each node.
+    /// The number of keys that each node has been asked for and has not yet returned.
     waiting: BTreeMap<Uid, usize>,
 }
 
@@ -64,8 +64,8 @@ impl ReadMany {
         (many, requests)
     }
 
-    /// Processes a replica's response for the keys at `indexes`. `copies` may cover only a prefix
-    /// of them.
+    /// Processes a replica's response for the keys at `indexes`. If the response was truncated,
+    /// `copies` is shorter than `indexes`.
     pub fn reply(&mut self, from: Uid, indexes: &[usize], copies: Vec<Object>) {
         self.remove_outstanding(from, indexes.len());
         let mut copies = copies.into_iter();
@@ -85,7 +85,8 @@ impl ReadMany {
         indexes.iter().for_each(|index| self.keys[*index].waiting -= 1);
     }
 
-    /// Queries one more replica for each unresolved key, because the outstanding requests are slow.
+    /// Sends a hedged request to one more replica for each unresolved key. Called when the
+    /// outstanding requests are slow.
     pub fn hedge(&mut self) -> KeyRequests {
         let mut requests = KeyRequests::new();
         for (index, key) in self.keys.iter_mut().enumerate() {

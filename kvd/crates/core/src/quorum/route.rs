@@ -10,7 +10,8 @@ use crate::quorum::write::WriteSpec;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
-/// The latency below which all nodes are ranked equally, so that they share the load.
+/// The latency threshold below which all nodes are ranked equally, so that load is spread evenly
+/// among fast nodes.
 const FAST_LATENCY_US: u64 = 1000;
 
 /// A node's priority as a request target. Lower values are preferred.
@@ -28,8 +29,8 @@ pub enum NodeRank {
 }
 
 impl NodeRank {
-    /// Returns the rank of a responsive node with the given recent latency, or 0 if the latency is
-    /// unknown.
+    /// Returns the rank of a responsive node, given its recent latency in microseconds. Pass 0 if
+    /// the latency is unknown.
     pub fn up(latency_us: u64) -> Self {
         // Use coarse classes, so that similar nodes keep the key's rotation and share the load.
         Self::Up(latency_us.max(FAST_LATENCY_US).ilog2() / 2)
@@ -54,8 +55,8 @@ pub struct WriteRouting<'a> {
     pub replica_sets: &'a ReplicaSets,
     /// The keyspace's quorum mode.
     pub mode: Mode,
-    /// Whether the write is a delete without a context, which supersedes whatever its coordinator
-    /// stores.
+    /// Whether the write is a blind delete: a delete without a causal context, which supersedes the
+    /// versions stored on its coordinator.
     pub is_blind: bool,
     /// Whether another node forwarded the write.
     pub is_forwarded: bool,
@@ -72,14 +73,16 @@ pub enum Coordinator {
     Local,
     /// The write is forwarded to a replica. See [`WriteRouting::forward_order`].
     Replica,
-    /// The forwarding node must try another replica. Forwarding again could loop forever if two
-    /// nodes disagree about who is a replica.
+    /// This node rejects the forwarded write, and the forwarding node must try another replica. The
+    /// write is not forwarded a second time, because it could loop forever if two nodes disagree
+    /// about the key's replicas.
     Reject,
 }
 
 impl WriteRouting<'_> {
-    /// Chooses the coordinator. Only a replica has an actor with which to version the write, so a
-    /// replica coordinates whenever one is up. A replica with a complete copy is preferred.
+    /// Chooses the coordinator for the write. A replica coordinates whenever one is up, because
+    /// only replicas have an actor for versioning the write. A replica with a complete copy is
+    /// preferred.
     pub fn coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
         let reachable = self.is_any_other_replica_up(&is_up);
         let has_complete_copy = self.replica_sets.read.contains(&self.me) && self.is_read_eligible;
@@ -100,8 +103,9 @@ impl WriteRouting<'_> {
         }
     }
 
-    /// Returns whether this node may coordinate as a last resort, when no replica accepted the
-    /// write and none may have applied it, because they just went down, are drained or are full.
+    /// Returns whether this node may coordinate the write itself after forwarding has failed. This
+    /// applies if no replica accepted the write or could have applied it, for example because the
+    /// replicas just went down, are drained or have full disks.
     pub fn can_coordinate_as_last_resort(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
         (is_primary && !self.is_blind)
@@ -129,8 +133,8 @@ impl WriteRouting<'_> {
     }
 }
 
-/// Builds the parameters of a write for its coordinator, `me`. `accepts` returns whether a node is
-/// up and accepts the write.
+/// Builds the parameters of a write that node `me` coordinates. `accepts` returns whether a node is
+/// up and can accept the write.
 pub fn write_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (me, replica_sets, mode): (Uid, &ReplicaSets, Mode),
@@ -151,9 +155,9 @@ pub fn write_spec(
     WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks }
 }
 
-/// Returns the replica that proposes the changes to a register, so that proposals do not compete.
-/// It is the first that is ready, except that replicas with a full disk come last because they
-/// reject puts.
+/// Selects the replica that proposes changes to a register. Using a single proposer avoids
+/// competing Paxos rounds. The first ready replica is selected, but replicas with a full disk are
+/// used only as a last resort, because they reject puts.
 pub fn proposer(
     replica_sets: &ReplicaSets,
     is_ready: impl Fn(Uid) -> bool,
@@ -163,7 +167,8 @@ pub fn proposer(
     ready().find(|uid| !is_full(*uid)).or_else(|| ready().next())
 }
 
-/// Returns whether full disks leave a replica set with too few replicas for a put to a register.
+/// Returns whether a put to a register cannot reach a quorum in some replica set because replicas
+/// have full disks.
 pub fn lacks_disk_space(
     replica_sets: &ReplicaSets,
     is_up: impl Fn(Uid) -> bool,
@@ -187,9 +192,9 @@ pub struct TooFewReadable {
     pub needed: u8,
 }
 
-/// Returns the replicas that a read queries, in order. Unsynced replicas come last among the
-/// responsive ones, because on their own they could report an existing key as absent. A strict read
-/// may exclude them; see [`ReplicaSets::readers`].
+/// Returns the replicas that a read should query, in order. Unsynced replicas come after the other
+/// responsive replicas, because they could report an existing key as absent. A strict read may
+/// exclude them entirely; see [`ReplicaSets::strict_read_candidates`].
 pub fn readers(
     replica_sets: &ReplicaSets,
     mode: Mode,
@@ -212,14 +217,14 @@ pub fn readers(
 /// The replicas to query for one key of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchReaders {
-    /// The responsive replicas with complete copies, best first.
+    /// The responsive replicas that have complete copies, in order of preference.
     pub order: Vec<Uid>,
-    /// The number of replicas whose agreement is conclusive.
+    /// The number of matching responses required to return the key without read repair.
     pub needed: usize,
 }
 
-/// Returns the replicas to query for one key of a batch. Returns `None` if too few are responsive
-/// or any replica is unsynced.
+/// Selects the replicas to query for one key of a batch. Returns `None` if too few replicas are
+/// responsive or any replica is unsynced.
 pub fn batch_readers(
     replica_sets: &ReplicaSets,
     mode: Mode,

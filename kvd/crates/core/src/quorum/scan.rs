@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A position in the scan order of a keyspace: a token and a key.
 pub type ScanPosition = (Token, Bytes);
 
-/// The entries that one replica returns from a given scan position.
+/// One page of scan results: the entries that a replica returns, starting at a given scan position.
 #[derive(Clone, Debug)]
 pub struct Page<Copy = Object> {
     /// The keys and their copies in scan order: by token, then by key.
@@ -28,15 +28,16 @@ impl<Copy> Default for Page<Copy> {
 /// A token range in which a replica has no keys of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EmptyRange {
-    /// The exclusive start of the range. Tokens up to this one were part of the request and may
-    /// have keys.
+    /// The exclusive start of the range. Tokens up to and including this one were covered by the
+    /// request and may contain keys.
     pub after: Token,
     /// The inclusive end of the range.
     pub through: Token,
 }
 
 impl EmptyRange {
-    /// Returns whether the range contains everything from `from` through `to`.
+    /// Returns whether the empty range fully contains the scan interval from `from` to `to`,
+    /// inclusive.
     pub fn covers(self, from: &ScanPosition, to: Token) -> bool {
         from.0 > self.after && to <= self.through
     }
@@ -53,7 +54,7 @@ pub enum Order {
 }
 
 impl Order {
-    /// Returns whichever of two positions comes first in this order.
+    /// Returns whichever of two positions comes first in this scan direction.
     pub fn earlier<T: Ord>(self, one: T, other: T) -> T {
         match self {
             Self::Ascending => one.min(other),
@@ -61,7 +62,7 @@ impl Order {
         }
     }
 
-    /// Returns whether `end` is at or after `position` in this order.
+    /// Returns whether a scan in this direction that stops at `end` includes `position`.
     pub fn reaches<T: Ord + ?Sized>(self, end: &T, position: &T) -> bool {
         match self {
             Self::Ascending => position <= end,
@@ -70,7 +71,7 @@ impl Order {
     }
 }
 
-/// A range of keys within a key group. A group is stored in key order.
+/// A range of keys within one key group. The keys of a group are stored in sorted order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Range {
     /// The inclusive lower bound.
@@ -82,9 +83,9 @@ pub struct Range {
 }
 
 impl Range {
-    /// Returns the range of keys that start with `prefix` and whose remainder is at least `from`
-    /// and less than `to`. An empty `to` means no upper bound. Returns `None` if the prefix does
-    /// not include a key group.
+    /// Creates the range of keys from `prefix + from` (inclusive) to `prefix + to` (exclusive). If
+    /// `to` is empty, the range extends to the last key with the prefix. Returns `None` if `prefix`
+    /// does not contain a complete key group prefix.
     pub fn from_prefix(
         keyspace: KeyspaceId,
         prefix: &[u8],
@@ -100,7 +101,7 @@ impl Range {
         Some(Self { low, high: high.into(), order })
     }
 
-    /// Returns the part of the range that remains after scanning through `key`.
+    /// Returns the part of the range that remains to be scanned after `key`.
     pub fn after(mut self, key: &Bytes) -> Self {
         match self.order {
             Order::Ascending => {
@@ -118,8 +119,8 @@ impl Range {
     }
 }
 
-/// Returns the smallest byte string greater than every string that starts with `prefix`. One exists
-/// because the prefix contains a group separator, which is less than 0xff.
+/// Returns the smallest byte string that is greater than every string starting with `prefix`. Such
+/// a string always exists, because the prefix contains a group separator, which is less than 0xff.
 fn prefix_successor(prefix: &[u8]) -> Vec<u8> {
     let length = prefix.iter().rposition(|byte| *byte < u8::MAX).map_or(0, |last| last + 1);
     let mut above = prefix[..length].to_vec();
@@ -129,12 +130,13 @@ fn prefix_successor(prefix: &[u8]) -> Vec<u8> {
     above
 }
 
-/// Returns the number of records to request from each replica when a page needs `remaining` more
-/// keys and has passed `skipped` deleted or expired ones.
+/// Computes the number of records to request from each replica. `remaining` is the number of keys
+/// that the page still needs, and `skipped` is the number of deleted or expired keys skipped so
+/// far.
 ///
-/// Replicas must return those records too, so they count against the limit. The limit grows
-/// geometrically, so that a small page crosses a long run of them in nearly as few round trips as a
-/// large page does.
+/// Replicas also return deleted and expired records, which count against the limit. The limit
+/// therefore grows geometrically with `skipped`, so that a small page gets past a long run of such
+/// records in almost as few round trips as a large page.
 pub fn fetch_limit(remaining: usize, skipped: usize) -> usize {
     const GROWTH: usize = 16;
     remaining.saturating_add(skipped.saturating_mul(GROWTH))
@@ -145,13 +147,13 @@ pub fn fetch_limit(remaining: usize, skipped: usize) -> usize {
 pub struct MergedPage {
     /// The merged entries.
     pub page: Page,
-    /// The keys for which the replicas' copies differ or are missing.
+    /// The keys whose copies differ between replicas or are missing on some replica.
     pub divergent: Vec<Bytes>,
 }
 
 impl MergedPage {
-    /// Truncates the page after `remaining` live keys, so that divergent keys beyond them are not
-    /// read unnecessarily.
+    /// Truncates the page after `remaining` live keys, to avoid rereading divergent keys that will
+    /// not be returned.
     pub fn truncate(&mut self, keyspace: KeyspaceId, remaining: usize, now_ms: u64) {
         let entries = &mut self.page.entries;
         let mut live = entries.iter().enumerate().filter(|(_, (_, it))| it.has_value(now_ms));
@@ -164,10 +166,10 @@ impl MergedPage {
     }
 }
 
-/// Merges pages that several replicas returned from the same position.
+/// Merges the pages that several replicas returned for the same scan position.
 ///
-/// The result ends where the shortest page ends. Beyond that position one replica has not
-/// responded, so a key would be returned without its copy.
+/// The merged page ends where the shortest page ends. Keys beyond that position are dropped,
+/// because at least one replica's copy of them has not been received.
 pub fn merge_pages(keyspace: KeyspaceId, pages: Vec<Page>, order: Order) -> MergedPage {
     /// The merged copies of a key, the number of copies, and whether they are all identical.
     type Copies = (Object, usize, bool);
@@ -284,8 +286,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the range with its definition, using short strings over a small alphabet that
-        /// includes 0xff.
+        /// Checks range membership against a direct definition, using short strings over a small
+        /// alphabet that includes 0xff.
         #[test]
         fn range_contains_exactly_the_keys_within_its_bounds(
             (prefix, from, to, rest) in (bytes(), bytes(), bytes(), bytes()),

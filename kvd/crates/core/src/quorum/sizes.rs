@@ -1,6 +1,6 @@
-//! N, R and W of one request.
+//! The replication factor and quorum size (N, and R or W) of a single request.
 
-/// The number of replicas of a key, and the number that a request needs.
+/// The replication factor of a key and the quorum that a request must reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorum {
     /// The replication factor, N.
@@ -11,7 +11,7 @@ pub struct Quorum {
 
 /// The error returned when R or W is outside 1..=N.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{name}={asked} is not between 1 and N={n}")]
+#[error("invalid quorum {name}={asked}: must be between 1 and N={n}")]
 pub struct QuorumError {
     name: &'static str,
     asked: u32,
@@ -19,8 +19,8 @@ pub struct QuorumError {
 }
 
 impl Quorum {
-    /// Returns the quorum of a request: `requested` if given, and otherwise the keyspace's
-    /// `default`. `name` is "R" or "W", for the error message.
+    /// Validates and returns the quorum of a request. The quorum is `requested` if given, and the
+    /// keyspace's `default` otherwise. `name` is "R" or "W" and is used in the error message.
     pub fn new(
         n: u8,
         name: &'static str,
@@ -43,7 +43,7 @@ mod tests {
     fn quorum_must_be_between_one_and_n() {
         let of = |requested| Quorum::new(3, "W", requested, 2).map(|q| q.needed);
         assert_eq!((of(None), of(Some(1)), of(Some(3))), (Ok(2), Ok(1), Ok(3)));
-        assert_eq!(of(Some(4)).unwrap_err().to_string(), "W=4 is not between 1 and N=3");
+        assert_eq!(of(Some(4)).unwrap_err().to_string(), "invalid quorum W=4: must be between 1 and N=3");
         assert!(of(Some(0)).is_err() && of(Some(256 + 2)).is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! Chooses which replica sends the values of a get. One replica sends its full copy, and the others
-//! may send only an outline without values. Because most copies are identical, each value is
-//! usually read from one disk and sent once.
+//! Chooses which replica sends the values for a get. One replica sends its full copy, and the
+//! others may send only an outline (the object without its values). Most copies are identical, so
+//! each value is usually read from disk and transferred only once.
 
 use crate::id::Uid;
 use crate::version::object::{Object, Outline};
@@ -19,7 +19,8 @@ pub struct OutlineResponse {
     pub latency_us: u64,
 }
 
-/// Tracks which replicas of a get were asked for values and which sent only outlines.
+/// The value transfer state of one get: which replicas were asked for values, and which sent only
+/// outlines.
 #[derive(Debug, Default)]
 pub struct ValueSources {
     /// The replicas that were asked for their full copy and have not responded.
@@ -29,8 +30,8 @@ pub struct ValueSources {
 }
 
 impl ValueSources {
-    /// Registers a request to a replica and returns whether it should send its values. `has_copies`
-    /// is whether another replica has already sent a copy.
+    /// Decides whether the request to a replica should ask for values, and records the request if
+    /// so. `has_copies` indicates whether another replica has already sent a copy.
     pub fn should_request_values(&mut self, on: Uid, has_copies: bool) -> bool {
         !has_copies && self.requested.is_empty() && self.requested.insert(on)
     }
@@ -58,8 +59,8 @@ impl ValueSources {
         filled
     }
 
-    /// Returns the replicas to query again for values: those that sent outlines, once no other
-    /// request for values is outstanding or if `is_late` is set.
+    /// Returns the replicas that sent only outlines and must now be queried for values. The list is
+    /// empty while another request for values is outstanding, unless `is_late` is set.
     pub fn take_retries(&mut self, is_late: bool) -> Vec<Uid> {
         if !is_late && !self.requested.is_empty() {
             return Vec::new();

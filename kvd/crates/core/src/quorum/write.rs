@@ -29,7 +29,8 @@ pub struct WriteSpec {
     pub mode: Mode,
     /// The coordinating node, which stores the first copy on its own disk.
     pub coordinator: Uid,
-    /// The primary replicas of all sets. They include the coordinator unless all of them are down.
+    /// The primary replicas of all replica sets. The coordinator is one of them, unless they are
+    /// all down.
     pub primaries: Vec<Uid>,
     /// The primaries that are believed to be down. The write is not sent to them.
     pub down: BTreeSet<Uid>,
@@ -38,8 +39,9 @@ pub struct WriteSpec {
 }
 
 impl WriteSpec {
-    /// Returns the primary for which the coordinator stores a hint if it is not a primary itself.
-    /// That is always the first primary.
+    /// Returns the primary for which the coordinator acts as a fallback, or `None` if the
+    /// coordinator is itself a primary. A fallback coordinator always stores the hint for the first
+    /// primary.
     pub fn fallback_for(&self) -> Option<Uid> {
         if self.primaries.contains(&self.coordinator) {
             None
@@ -49,8 +51,9 @@ impl WriteSpec {
     }
 }
 
-/// An action for the caller to perform. A write emits `Respond` or `Fail` exactly once. After a
-/// `Fail`, it may emit one more for each call to [`Write::mark_up`].
+/// An action for the caller to perform. A write normally emits `Respond` or `Fail` exactly once.
+/// After a `Fail`, each call to [`Write::mark_up`] may resume the write, which then emits `Respond`
+/// or `Fail` again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteStep {
     /// Send the object to this replica.
@@ -70,7 +73,8 @@ pub enum WriteStep {
     Fail,
 }
 
-/// The error returned when too few nodes are up. Nothing has been stored or sent.
+/// The error returned when too few nodes are up to reach the write quorum. The write has not been
+/// stored or sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TooFewUp {
     /// The number of nodes that are up and would count toward W.
@@ -83,8 +87,8 @@ pub struct TooFewUp {
 #[derive(Clone, Debug)]
 pub struct Write {
     spec: WriteSpec,
-    /// The nodes with an outstanding request. For a fallback, the value is the primary that it
-    /// replaces.
+    /// The nodes with an outstanding request. A fallback maps to the primary that it replaces, and
+    /// a primary maps to `None`.
     waiting: SmallMap<Uid, Option<Uid>>,
     acked: BTreeSet<Uid>,
     /// The fallbacks that have acknowledged, and the primary that each replaces.
@@ -94,8 +98,9 @@ pub struct Write {
 }
 
 impl Write {
-    /// Starts a write. The caller stores the object on the coordinator and performs the steps as
-    /// soon as the object is built, without waiting for the local sync.
+    /// Starts a write and returns the initial steps. The caller stores the object on the
+    /// coordinator and performs the steps as soon as the object is built, without waiting for the
+    /// local disk sync.
     pub fn start(spec: WriteSpec) -> Result<(Self, Vec<WriteStep>), TooFewUp> {
         assert!(!spec.down.contains(&spec.coordinator), "the coordinator must be up");
         let primaries_up =
@@ -187,9 +192,9 @@ impl Write {
         if self.spec.sets.iter().all(possible) { Vec::new() } else { self.end(WriteStep::Fail) }
     }
 
-    /// Records that a primary believed to be down is up, and sends it the object. It can then make
-    /// up for a replica that has failed since, so a failed write resumes if its acknowledgement
-    /// could complete the quorum.
+    /// Records that a primary that was considered down is now up, and sends it the object. If the
+    /// write has already failed, it resumes when this primary's acknowledgement could complete the
+    /// quorum.
     pub fn mark_up(&mut self, primary: Uid) -> Vec<WriteStep> {
         if !self.spec.down.remove(&primary) || self.waiting.contains_key(&primary) {
             return Vec::new();

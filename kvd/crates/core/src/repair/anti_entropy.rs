@@ -1,6 +1,6 @@
-//! The steps of one anti-entropy round between two replicas. The round descends from their shared
-//! spans to the Merkle leaves that differ, and then compares the digests in those leaves to find
-//! the divergent keys.
+//! The steps of one anti-entropy round between two replicas. The round descends the Merkle tree
+//! from the spans that both replicas store to the leaves whose hashes differ. It then compares the
+//! record digests in those leaves to find the divergent keys.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::key::Key;
@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of spans in one request.
 pub const SPANS_MAX: usize = 4096;
 
-/// The number of differing spans that are split at once, chosen so that their parts fit in one
-/// request.
+/// The maximum number of divergent spans to split per request. The limit ensures that the resulting
+/// sub-spans fit in one request.
 const SPLIT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
 
 /// The maximum number of divergent keys that are tracked individually.
 const DIVERGENT_KEYS_MAX: usize = 1024;
 
-/// Returns the leaf spans of the partitions that both nodes replicate, for replication factor `n`.
-/// The spans are in ascending order without duplicates.
+/// Returns the Merkle leaf spans of the partitions that both nodes store, for replication factor
+/// `n`. The spans are sorted and contain no duplicates.
 pub fn shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
@@ -39,16 +39,16 @@ pub fn shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     spans
 }
 
-/// The divergence that remains after an anti-entropy round over many partitions. It is tracked in
-/// detail so that one unrepairable key, or one set of partitions that closes during the round, does
-/// not affect the result for the others.
+/// The divergence that remains after an anti-entropy round over many partitions. It is tracked per
+/// key and per unit of work, so that one unrepairable key or one failed unit does not mark the
+/// other partitions as out of sync.
 #[derive(Debug)]
 pub struct Divergence<Work: Ord> {
     /// The keyspace and token of each divergent key.
     keys: BTreeSet<(KeyspaceId, Token)>,
     /// Whether there are more divergent keys than `keys` can hold.
     has_overflowed: bool,
-    /// The units of work that could not be compared at all.
+    /// The units of work whose comparison failed.
     failed_work: BTreeSet<Work>,
 }
 
@@ -67,14 +67,14 @@ impl<Work: Ord> Divergence<Work> {
         }
     }
 
-    /// Records a unit of work that could not be compared, so that any of its partitions may
-    /// diverge.
+    /// Records that the comparison of a unit of work failed. All of its partitions are then treated
+    /// as possibly divergent.
     pub fn add_failed_work(&mut self, work: Work) {
         self.failed_work.insert(work);
     }
 
-    /// Returns whether a partition, one of 2^`bits`, that was compared as part of `work` is in
-    /// sync.
+    /// Returns whether a partition is in sync. `work` is the unit of work that compared the
+    /// partition, and the ring has 2^`bits` partitions.
     pub fn is_in_sync(
         &self,
         work: &Work,
@@ -99,8 +99,8 @@ impl<Work: Ord> Divergence<Work> {
     }
 }
 
-/// The descent through the Merkle tree to the leaves that differ. It is depth-first, so that its
-/// memory use stays small however many leaves differ.
+/// A traversal of the Merkle tree that finds the leaves whose hashes differ. The traversal is
+/// depth-first, so its memory use stays small regardless of how many leaves differ.
 #[derive(Debug)]
 pub struct Descent {
     /// The spans still to be compared, as a stack.
@@ -116,8 +116,8 @@ impl Descent {
         Self { to_compare: spans, to_split: Vec::new() }
     }
 
-    /// Returns the next spans whose hashes must be compared, in ascending order and at most
-    /// [`SPANS_MAX`]. Returns an empty list when the descent is complete.
+    /// Returns the next batch of at most [`SPANS_MAX`] spans to compare, in ascending order.
+    /// Returns an empty list when the traversal is complete.
     pub fn next_spans(&mut self) -> Vec<Span> {
         let mut next = match self.to_split.is_empty() {
             false => {
@@ -145,11 +145,12 @@ impl Descent {
     }
 }
 
-/// The number of records in a run, which is compared by a single hash. Runs keep a few differences
-/// in a leaf with a large key group from requiring a comparison of the whole leaf.
+/// The number of records in a run. Each run is compared by a single hash, so that a few differences
+/// in a very large leaf (such as one with a large key group) do not require comparing every record
+/// in the leaf.
 pub const RUN_RECORDS: usize = 256;
 
-/// A sequence of records that are adjacent in a leaf's storage order.
+/// A summary of a run: a sequence of consecutive records in a Merkle leaf.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
     /// The key of the last record in the run.
@@ -171,8 +172,9 @@ pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
 /// or the end of the leaf.
 pub type KeyRange = (Option<Key>, Option<Key>);
 
-/// Returns the key ranges of a leaf in which the peer's runs differ from our records. The runs
-/// start after `after`. If `more` is false, the last run extends to the end of the leaf.
+/// Returns the key ranges of a leaf in which the peer's run hashes differ from the local records.
+/// The first run starts after the key `after`. If `more` is `false`, the last run extends to the
+/// end of the leaf.
 pub fn differing_runs(
     keyspace: KeyspaceId,
     after: Option<&Key>,
@@ -314,7 +316,8 @@ mod tests {
     }
 
     proptest! {
-        /// Models records as numbers, each with its own digest.
+        /// Tests run comparison with records that are modelled as numbers, each with a distinct
+        /// digest.
         #[test]
         fn difference_is_narrowed_to_its_run(
             common in prop::collection::btree_set(0..5_000_u32, 0..900),

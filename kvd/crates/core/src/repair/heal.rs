@@ -1,21 +1,20 @@
-//! Decides when a corrupt copy has been rebuilt.
+//! Decides when a corrupt copy has been fully rebuilt.
 //!
-//! A record that fails its checksum held acknowledged writes, but it is unknown which ones. It
-//! therefore does not count toward read quorums. A write to it produces a *partial* copy, which
-//! does not count either.
+//! A record that fails its checksum has lost an unknown set of acknowledged writes, so it does not
+//! count toward read quorums. Writing to such a record produces a *partial* copy, which does not
+//! count either.
 //!
-//! The copy is complete again once it has been merged with enough other copies that none of those
-//! writes can be missing. A write that W of N replicas acknowledged, including this one, is on W-1
-//! of the others, so any N-W+1 of the others include it. Copies that do not count toward read
-//! quorums contribute their contents but do not count toward that number. These are corrupt and
-//! partial copies, copies on nodes that lost data, and copies on replicas that no longer serve
-//! reads.
+//! The copy is complete again once it has been merged with enough other copies to contain every
+//! lost write. A write that W of N replicas acknowledged, including this replica, is stored on W-1
+//! other replicas, so any N-W+1 other replicas include it. Copies that are ineligible for read
+//! quorums are merged but do not count toward this number. Ineligible copies are corrupt or partial
+//! copies, copies on nodes that lost data, and copies on replicas that no longer serve reads.
 //!
-//! That many complete copies may not exist, because W is 1 or other copies are corrupt too. The
-//! merge of all remaining copies is then accepted. This loses only writes that no readable copy
-//! has: those acknowledged by this replica alone, or only by replicas whose copies are also
-//! corrupt. If no data remains at all, the copy stays corrupt, and a get reports that instead of
-//! "not found".
+//! There may not be enough complete copies, because W is 1 or other copies are corrupt too. In that
+//! case, the merge of all remaining copies is accepted. This loses only writes that no readable
+//! copy contains, because they were acknowledged only by replicas whose copies are corrupt. If no
+//! data remains at all, the copy stays corrupt, and a get reports the corruption instead of "not
+//! found".
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::History;
@@ -27,11 +26,12 @@ use std::collections::BTreeSet;
 /// The nodes from which a corrupt copy can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RebuildSources {
-    /// The origin layout of the config under which the key is read.
+    /// The ID of the layout that introduced the replica config used for reading the key.
     pub read_layout: LayoutId,
-    /// The other replicas of that config. Only these count toward `needed`.
+    /// The key's other replicas in the config used for reads. Only these nodes count toward
+    /// `needed`.
     pub replicas: Vec<Uid>,
-    /// The number of those replicas that together hold every acknowledged write.
+    /// The number of complete copies from `replicas` required to recover every acknowledged write.
     pub needed: usize,
     /// Other nodes that may have a copy. During rebalancing, the only intact copy may be on a node
     /// that is about to drop it.
@@ -83,16 +83,17 @@ pub struct Rebuild {
 /// The result of rebuilding a corrupt copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RebuildOutcome {
-    /// The copy is complete and equal to this merged object.
+    /// The rebuild is complete. Contains the merged object, which replaces the corrupt copy.
     Complete(Object),
     /// No node has any data for the key.
     Unrecoverable,
-    /// These nodes have not responded and may have the missing writes.
+    /// The rebuild is waiting for the given nodes, which have not responded and may have the
+    /// missing writes.
     Pending(BTreeSet<Uid>),
 }
 
 impl Rebuild {
-    /// Starts a rebuild from whatever remains of the local copy.
+    /// Starts a rebuild. `remaining` is the data that could be salvaged from the local copy.
     pub fn new(sources: &RebuildSources, remaining: Object) -> Self {
         let silent = sources.replicas.iter().chain(&sources.extra_nodes).copied().collect();
         Self {

@@ -1,11 +1,11 @@
-//! Decisions of the background processes that make replicas converge.
+//! The decision logic of the background repair processes that make replicas converge.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`merkle`] | Merkle tree hashes |
 //! | [`anti_entropy`] | One anti-entropy round between two replicas |
-//! | [`heal`] | When a corrupt copy has been rebuilt |
-//! | [`reap`] | When a tombstone can be removed |
+//! | [`heal`] | Rebuilding corrupt copies |
+//! | [`reap`] | Tombstone collection |
 
 pub mod anti_entropy;
 pub mod heal;

@@ -226,9 +226,9 @@ fn an_add_restarts_the_ttl_only_below_level_4() {
     assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
 }
 
-/// Compares a random sequence of operations with a model that numbers the leases. To simulate
-/// delays, expiry proposals and proposers' deadlines may refer to any lease that ever existed. The
-/// wall clock jumps in both directions.
+/// Checks a random sequence of operations against a reference model that identifies each lease by
+/// its index. To simulate delays, expiry proposals and proposers' deadlines may refer to any
+/// current or past lease. The wall clock jumps both forward and backward.
 #[test]
 fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
     let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);

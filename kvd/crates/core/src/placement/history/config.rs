@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// transition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaConfig {
-    /// The layout that introduced this config, which also identifies it.
+    /// The ID of the layout that introduced this config. It also serves as the config's identifier.
     pub origin: LayoutId,
     /// The replicas, in the order of the layout's table row.
     pub members: Vec<Uid>,
@@ -31,10 +31,11 @@ pub struct ReplicaConfig {
     pub is_retired: bool,
     /// Whether this config has no predecessor.
     initial: bool,
-    /// Whether this config belongs to a settled layout, in which case all its replicas are
-    /// complete.
+    /// Whether this config belongs to a settled layout, in which case all its replicas have
+    /// complete copies.
     settled: bool,
-    /// The configs that precede this one, as a bit set of their positions.
+    /// The configs that precede this config, as a bit set of indexes into the partition's config
+    /// list.
     predecessors: BitSet,
 }
 
@@ -72,37 +73,40 @@ impl ReplicaConfig {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
-    /// Returns whether enough replicas are synced that every read quorum includes one of them. That
-    /// requires W synced replicas, or all that are not lost. A replica that synced before it was
-    /// lost still counts toward W, because a readable config must stay readable.
+    /// Returns whether enough replicas are synced that every read quorum includes at least one
+    /// synced replica. This holds once W replicas are synced, or once every replica is either
+    /// synced or lost. A replica that was lost after syncing still counts toward W, because a
+    /// readable config must stay readable.
     fn has_enough_synced(&self) -> bool {
         let is_off = |uid: &Uid| self.synced.contains(uid) || self.lost.contains(uid);
         self.synced.len() >= self.w.into() || self.members.iter().all(is_off)
     }
 
-    /// Returns N - W + 1, the number of replicas to synchronize with in order to obtain every write
-    /// that W replicas acknowledged.
+    /// Returns N - W + 1, the number of replicas that together are guaranteed to hold every
+    /// acknowledged write.
     fn full_sync_quorum(&self) -> usize {
         (self.members.len() + 1).saturating_sub(self.w.into())
     }
 
-    /// Returns N - W + 1, capped at the number of replicas that are not lost.
+    /// Returns the minimum number of replicas to synchronize from: N - W + 1, capped at the number
+    /// of replicas that are not lost.
     fn sync_quorum(&self) -> usize {
         self.full_sync_quorum().min(self.members.len() - self.lost.len())
     }
 }
 
-/// A keyspace and one of its 2^[`History::partition_bits`] partitions.
+/// A keyspace ID and a partition number. The ring has 2^[`History::partition_bits`] partitions.
 pub type KeyspacePartition = (KeyspaceId, u32);
 
-/// The result of checking a coordinator's view of a partition against this node's.
+/// The result of comparing a coordinator's view of a partition's replica configs with this node's
+/// view.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
-    /// The coordinator knows every active config.
+    /// The coordinator's view includes every active config.
     Known,
     /// The coordinator is missing an active config, or uses one that is no longer active.
     Stale,
-    /// The coordinator knows a layout that this node does not.
+    /// The coordinator uses a layout that this node has not received yet.
     Ahead,
 }
 
@@ -111,26 +115,27 @@ pub enum Coverage {
 pub struct SyncTask {
     /// The keyspace to synchronize.
     pub keyspace: KeyspaceId,
-    /// The partition to synchronize, out of 2^`bits`.
+    /// The partition to synchronize, on a ring with 2^`bits` partitions.
     pub partition: u32,
     /// The number of partition bits when the task was created. Partitions may be split before the
     /// task completes.
     pub bits: u32,
-    /// The origin of the config that this task is for.
+    /// The ID of the layout that introduced the target config.
     pub origin: LayoutId,
-    /// The origin of the config to synchronize from.
+    /// The ID of the layout that introduced the source config.
     pub source_layout: LayoutId,
     /// The replicas of the source config, possibly including this node. The node synchronizes with
-    /// all of them that are alive.
+    /// every candidate that is alive.
     pub candidates: Vec<Uid>,
-    /// The minimum number of candidates to synchronize with, counting this node. Beyond that
-    /// number, the task does not wait for dead nodes.
+    /// The minimum number of candidates to synchronize with, including this node. Once the minimum
+    /// is reached, the task does not wait for candidates that are down.
     pub needed: usize,
-    /// Additional configs to synchronize from. A keyspace created on both sides of a network
-    /// partition starts with two replica sets, and each has writes that the other lacks.
+    /// Additional configs to synchronize from. They are needed if a keyspace was created on both
+    /// sides of a network partition, because each side's replica set then has writes that the other
+    /// lacks.
     pub extra_sources: Vec<SyncSource>,
-    /// Whether the node held no data for the partition, in which case a bulk transfer is faster
-    /// than anti-entropy.
+    /// Whether the node is a new replica with no data for the partition. In that case a bulk
+    /// transfer is faster than anti-entropy.
     pub is_new: bool,
 }
 
@@ -153,13 +158,13 @@ impl SyncSource {
 }
 
 impl History {
-    /// Returns every config that the active layouts define for a token of a keyspace, oldest first.
-    /// The last one belongs to the newest layout, if that layout has the keyspace.
+    /// Returns all replica configs that the active layouts define for `token` in `keyspace`, oldest
+    /// first. The last config belongs to the newest layout, if that layout contains the keyspace.
     pub fn configs(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReplicaConfig> {
         self.configs_by_layout(keyspace, token).0
     }
 
-    /// Returns the configs of `partition`, which is one of 2^[`History::partition_bits`]
+    /// Returns the replica configs of `partition`, on a ring with 2^[`History::partition_bits`]
     /// partitions. See [`History::configs`].
     pub fn partition_configs(&self, keyspace: KeyspaceId, partition: u32) -> Vec<ReplicaConfig> {
         self.configs(keyspace, Token::range(partition, self.partition_bits()).0)
@@ -180,7 +185,7 @@ impl History {
         (configs, of_layout)
     }
 
-    /// Returns the single config of a partition on which all layouts agree, or `None` if they
+    /// Returns the partition's only config if all active layouts agree on it, or `None` if they
     /// differ. This is a fast path, because most partitions are not in transition.
     fn single_config(&self, keyspace: KeyspaceId, token: Token) -> Option<ReplicaConfig> {
         let (first, others) = self.layouts.split_first()?;
@@ -198,7 +203,8 @@ impl History {
         all_keep_it.then(|| ReplicaConfig::new(first, policy, slots, 0))
     }
 
-    /// Computes the configs and the index of each layout's config, without the nodes' progress.
+    /// Computes the replica configs for a token and the index of the config that each layout uses.
+    /// The nodes' transition marks are not applied.
     fn lineage(
         &self,
         keyspace: KeyspaceId,
@@ -284,7 +290,7 @@ impl History {
         Some(configs.swap_remove(of_layout[at]?))
     }
 
-    /// Returns the origin of the config that `layout` uses for a token.
+    /// Returns the ID of the layout that introduced the config that `layout` uses for `token`.
     fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
         let at = self.position(layout)?;
         if let Some(config) = self.single_config(keyspace, token) {
@@ -294,13 +300,15 @@ impl History {
         Some(configs[of_layout[at]?].origin)
     }
 
-    /// Checks whether a coordinator whose newest layout is `theirs` knows every active config of
-    /// this key that this node knows. If it does not, its write must not count toward a quorum.
-    /// `sets` lists the origins of the configs that the coordinator writes to.
+    /// Checks whether a coordinator's write covers every config that is active for the key on this
+    /// node. If it does not, the write must not count toward a quorum. `theirs` is the
+    /// coordinator's newest layout, and `sets` lists the origins of the configs that the
+    /// coordinator writes to.
     ///
-    /// Knowing a layout does not imply knowing all layouts that precede it: a merge of more changes
-    /// follows a merge of fewer, which its creator may never have seen. Only the ancestors of
-    /// `theirs` and the origins in `sets` are therefore treated as known.
+    /// A coordinator that has a layout does not necessarily have all preceding layouts. A merge of
+    /// many changes is ordered after a merge of a subset of them, even if its creator never saw the
+    /// smaller merge. The coordinator is therefore assumed to have only the ancestors of `theirs`
+    /// and the origins in `sets`.
     pub fn check_write(
         &self,
         (theirs, sets): (LayoutId, &[LayoutId]),
@@ -342,8 +350,8 @@ impl History {
         ancestry
     }
 
-    /// Checks whether `me` may serve reads and anti-entropy as a replica of the config that layout
-    /// `under` uses for this key.
+    /// Checks whether node `me` may serve reads and anti-entropy for a key. `under` is the layout
+    /// whose config the requester is using.
     pub fn check_read(
         &self,
         me: Uid,
@@ -364,9 +372,10 @@ impl History {
         }
     }
 
-    /// Checks whether `me`, as a replica of the config that layout `under` uses for this key, may
-    /// be a sync source for the config introduced by `origin`. The node must know the new config.
-    /// Otherwise it could continue to acknowledge writes that the new config never receives.
+    /// Checks whether node `me` may act as a sync source for the new config introduced by layout
+    /// `origin`. `under` is the layout of the source config. The node must already have received
+    /// the new config, because otherwise it could continue to acknowledge writes that the new
+    /// config never receives.
     pub fn check_sync_source(
         &self,
         me: Uid,
@@ -382,12 +391,14 @@ impl History {
 
     // === Transition steps for a node ===
 
-    /// Returns the sync tasks that `me` must perform and, as far as this node knows, can perform.
+    /// Returns the pending sync tasks of node `me`. A task is omitted if this history shows no
+    /// usable source for it.
     pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
         self.sync_tasks_among(me, self.partitions_in_transition().iter().copied())
     }
 
-    /// Works like [`History::sync_tasks`], but considers only the given partitions.
+    /// Returns the pending sync tasks of node `me` like [`History::sync_tasks`], but only for the
+    /// given partitions.
     pub fn sync_tasks_among(
         &self,
         me: Uid,
@@ -410,9 +421,9 @@ impl History {
         tasks
     }
 
-    /// Returns the replicas of the task's config that did not hold the partition before and are not
-    /// synced yet. The flip should wait for them, so that the number of complete copies does not
-    /// fall when an old replica drops its copy.
+    /// Returns the replicas in the task's config that are new to the partition and not yet synced.
+    /// Reads should not switch to the config until these replicas are synced. Otherwise, the number
+    /// of complete copies would fall when an old replica drops its copy.
     pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
@@ -447,7 +458,7 @@ impl History {
         self.with_closed_among(me, self.partitions_in_transition().iter().copied())
     }
 
-    /// Works like [`History::with_closed`], but considers only the given partitions.
+    /// Closes superseded configs like [`History::with_closed`], but only in the given partitions.
     pub fn with_closed_among(
         &self,
         me: Uid,
@@ -479,8 +490,8 @@ impl History {
         next
     }
 
-    /// Returns whether `me` has acknowledged the newest layout. For a node that is not a member of
-    /// that layout, this means that it has handed off all its data.
+    /// Returns whether node `me` has acknowledged the newest layout. For a leaving node, this means
+    /// that the node has handed off all its data.
     pub fn has_acknowledged_head(&self, me: Uid) -> bool {
         self.acknowledged.get(&me) == Some(&self.head().id())
     }
@@ -491,8 +502,8 @@ impl History {
         configs.iter().any(|config| !config.is_retired && config.members.contains(&me))
     }
 
-    /// Returns the partitions of a keyspace, out of 2^[`History::partition_bits`], for which both
-    /// nodes are replicas in the same active config.
+    /// Returns the partitions of a keyspace for which both nodes are replicas in the same active
+    /// config. Partition numbers refer to a ring with 2^[`History::partition_bits`] partitions.
     pub fn shared_partitions(&self, keyspace: KeyspaceId, one: Uid, other: Uid) -> Vec<u32> {
         let both = |config: &ReplicaConfig| {
             let has = |uid| config.members.contains(&uid) && !config.lost.contains(&uid);
@@ -503,21 +514,23 @@ impl History {
         (0..1 << self.partition_bits()).filter(is_shared).collect()
     }
 
-    /// Returns whether the key has configs but `me` is not a replica in any active one. Such a node
-    /// may be about to drop any data that it receives for the key, other than through a write that
-    /// names its replica sets.
+    /// Returns whether the key belongs only to other nodes: its keyspace is in an active layout,
+    /// but `me` is not a replica in any active config. Such a node may be about to drop any data
+    /// that it receives for the key, unless the data arrives in a write that lists its replica
+    /// sets.
     pub fn is_foreign(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
     }
 
-    /// Returns whether the newest layout cannot settle yet, because an older config is still active
-    /// or a node has yet to acknowledge the layout, receive data or hand off data.
+    /// Returns whether a transition to the newest layout is still in progress. That is the case if
+    /// an older config is still active, or if a node has yet to acknowledge the layout, receive
+    /// data or hand off data.
     ///
-    /// Every node must acknowledge the layout, because a node that has not may be part of a
-    /// concurrent change that closes a config that this layout keeps. This ensures that settled
-    /// layouts are totally ordered.
+    /// Every node must acknowledge the layout. A node that has not done so may be taking part in a
+    /// concurrent change that closes a config that the newest layout still uses. Waiting for all
+    /// nodes ensures that settled layouts are totally ordered.
     pub(super) fn has_pending_transition(
         &self,
         parts: impl IntoIterator<Item = KeyspacePartition>,
@@ -545,7 +558,7 @@ impl History {
         keyspaces.into_iter().flat_map(move |id| (0..partitions).map(move |at| (id, at)))
     }
 
-    /// Returns the partitions that have more than one config.
+    /// Returns the partitions that are in transition, meaning that they have more than one config.
     pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
         self.in_transition.get_or_init(|| {
             let is_open = |part: &KeyspacePartition| {
@@ -557,8 +570,8 @@ impl History {
         })
     }
 
-    /// Calls `visit` with the configs of every partition that has more than one, for each keyspace
-    /// in the newest layout.
+    /// Calls `visit` for each partition that is in transition, passing its keyspace, number and
+    /// configs. Only keyspaces in the newest layout are visited.
     pub fn for_each_in_transition(&self, visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig])) {
         self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
     }
@@ -595,8 +608,8 @@ impl History {
         self.position(layout).is_some_and(|at| self.predecessors[at] == 0)
     }
 
-    /// Returns the marks keyed by the current origin of each config. All marks stored in a history
-    /// have this form.
+    /// Returns a normalized copy of `marks`, in which each mark is keyed by the current origin of
+    /// its config. A history stores only normalized marks.
     pub(super) fn normalize_marks(&self, marks: &TransitionMarks) -> TransitionMarks {
         let mut out = TransitionMarks::default();
         // Cache the origins, because many nodes have marks for the same partitions.
@@ -634,8 +647,9 @@ impl History {
         out
     }
 
-    /// Returns the marks that remain after the layouts in `gone` are dropped. Marks for a config
-    /// that layout `base` still uses are keyed by `base`.
+    /// Returns the marks that remain after the layouts in `gone` are dropped. If layout `base`
+    /// still uses a config that a dropped layout introduced, the config's marks are reassigned to
+    /// `base`.
     pub(super) fn rebase_marks(&self, base: usize, gone: BitSet) -> TransitionMarks {
         let root = self.layouts[base].id();
         let mut out = TransitionMarks::default();
@@ -687,8 +701,9 @@ fn insert_marks(
     }
 }
 
-/// Builds the task with which `me` synchronizes for the config at index `at`. The source is the
-/// newest readable config at or before it that has enough replicas left.
+/// Builds the sync task of node `me` for the config at index `at`. The source is the newest
+/// readable config that has enough remaining replicas, chosen from the target config and its
+/// predecessors.
 fn sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),

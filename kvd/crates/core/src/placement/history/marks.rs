@@ -1,9 +1,11 @@
-//! Records of each node's progress (synced, closed) in the configs that a layout introduces.
+//! Transition marks, which record the partitions that each node has synced or closed during a
+//! layout transition.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use std::collections::BTreeMap;
 
-/// A bitmap of partitions on a ring of 2^`bits` partitions. The empty set has no bitmap.
+/// A set of partitions, stored as a bitmap over a ring with 2^`bits` partitions. No bitmap is
+/// allocated for the empty set.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionSet {
     bits: u32,
@@ -31,7 +33,7 @@ impl PartitionSet {
         self.bytes.iter().all(|byte| *byte == 0)
     }
 
-    /// Returns whether the set contains all of `partition`, which is one of 2^`bits` partitions.
+    /// Returns whether the set fully covers `partition` of a ring with 2^`bits` partitions.
     pub fn contains(&self, bits: u32, partition: u32) -> bool {
         if self.bytes.is_empty() {
             return false;
@@ -47,7 +49,7 @@ impl PartitionSet {
         self.bytes[partition as usize / 8] >> (partition % 8) & 1 == 1
     }
 
-    /// Inserts `partition`, which is one of 2^`bits` partitions. Returns whether the set changed.
+    /// Inserts `partition` of a ring with 2^`bits` partitions. Returns whether the set changed.
     pub fn insert(&mut self, bits: u32, partition: u32) -> bool {
         if self.contains(bits, partition) {
             return false;
@@ -60,7 +62,8 @@ impl PartitionSet {
         true
     }
 
-    /// Returns the same set with at least 2^`bits` partitions. The empty set is returned unchanged.
+    /// Returns an equivalent set on a ring with at least 2^`bits` partitions. The empty set is
+    /// returned unchanged.
     pub fn refined(&self, bits: u32) -> Self {
         let mut fine = self.clone();
         if !fine.bytes.is_empty() && bits > 0 {
@@ -69,7 +72,7 @@ impl PartitionSet {
         fine
     }
 
-    /// Splits partitions until there are at least 2^`bits`.
+    /// Splits the set's partitions until the ring has at least 2^`bits` partitions.
     fn refine(&mut self, bits: u32) {
         assert!((3..=20).contains(&bits), "a ring must have between 2^3 and 2^20 partitions");
         if self.bytes.is_empty() {
@@ -96,13 +99,14 @@ impl PartitionSet {
         self.bytes.iter_mut().zip(&other.bytes).for_each(|(ours, theirs)| *ours |= theirs);
     }
 
-    /// Returns the number of partition bits.
+    /// Returns the base-2 logarithm of the number of partitions in the set's ring.
     pub fn bits(&self) -> u32 {
         self.bits
     }
 }
 
-/// One node's progress in the configs that one layout introduces for one keyspace.
+/// One node's transition progress for one layout and keyspace: the partitions that it has synced
+/// and closed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TransitionMark {
     /// The partitions for which the node holds all writes made under earlier configs.
@@ -111,7 +115,7 @@ pub struct TransitionMark {
     pub closed: PartitionSet,
 }
 
-/// The origin layout, keyspace and node that a mark belongs to.
+/// The key of a transition mark: the layout that introduced the config, the keyspace and the node.
 type MarkKey = (LayoutId, KeyspaceId, Uid);
 
 /// The known transition progress of all nodes. Marks are only added, never revoked.
@@ -138,8 +142,8 @@ impl TransitionMarks {
         ours.closed.merge(&mark.closed);
     }
 
-    /// Returns the nodes whose mark for this layout and keyspace contains the partition, in the set
-    /// that `which` selects.
+    /// Returns the nodes that have marked a partition for the given layout and keyspace. `select`
+    /// chooses between the synced set and the closed set.
     pub(super) fn marked_nodes(
         &self,
         (layout, keyspace): (LayoutId, KeyspaceId),

@@ -1,15 +1,16 @@
-//! The progress of the transition that each layout started, as one number per operation. All nodes
-//! report the same number, because they compute it from the shared layout history.
+//! Computes the progress of each layout transition as a single ratio. All nodes report the same
+//! ratio, because they compute it from the shared layout history.
 
 use super::{History, LayoutId, ReplicaConfig, Uid};
 use std::collections::BTreeMap;
 
-/// The relative weights of the steps, based on how long they take. A new replica must fetch its
-/// copy and then compare it with the other replicas.
+/// The relative weights of the transition steps, based on how long each step takes. A new replica
+/// must fetch its copy and then compare it with the other replicas.
 const FETCH_WEIGHT: u64 = 6;
 const COMPARE_WEIGHT: u64 = 2;
 
-/// Every other replica of a changed set must synchronize its copy, and the old set must be closed.
+/// The weights of the remaining steps: existing replicas of a changed set synchronize their copies,
+/// and the old set is closed.
 const SYNC_WEIGHT: u64 = 1;
 const CLOSE_WEIGHT: u64 = 1;
 
@@ -21,20 +22,19 @@ const LEAVE_PERCENT: u64 = 10;
 pub struct TransitionProgress {
     /// The number of keyspace partitions whose replica set or quorum changes.
     pub transitions: u64,
-    /// The number of those partitions whose new config is readable.
+    /// The number of changed partitions whose new config is readable.
     pub flipped: u64,
-    /// The number of those partitions whose old configs are retired.
+    /// The number of changed partitions whose old configs are retired.
     pub closed: u64,
     /// The number of partition copies that new replicas must receive.
     pub copies: u64,
     /// The number of partition copies that new replicas have received.
     pub copies_done: u64,
-    /// The total and received numbers of partition copies, by node.
+    /// The number of partition copies for each new replica, as `(total, received)`.
     pub by_node: BTreeMap<Uid, (u64, u64)>,
-    /// The number of nodes that leave with this layout, and the number of them that have handed off
-    /// all their data.
+    /// The number of nodes that this layout removes, as `(total, finished handoff)`.
     pub leaving_nodes: (u64, u64),
-    /// The total weight of all steps; `done` is the weight of the completed ones.
+    /// The total weight of all transition steps.
     work: u64,
     done: f64,
 }
@@ -98,8 +98,8 @@ impl TransitionProgress {
 }
 
 impl History {
-    /// Returns the progress of each active layout, in layout order. `fetched` returns how many of
-    /// the copies that a layout assigns to a node have been fetched, as last reported by that node.
+    /// Returns the transition progress of each active layout, in layout order. `fetched` returns
+    /// the number of partition copies that a node has reported as fetched for a layout.
     pub fn progress(&self, fetched: impl Fn(LayoutId, Uid) -> f64) -> Vec<TransitionProgress> {
         let mut all = vec![TransitionProgress::default(); self.layouts.len()];
         self.for_each_in_transition(|_, _, configs| {

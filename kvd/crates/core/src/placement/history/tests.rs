@@ -253,8 +253,8 @@ fn later_layout_acknowledgement_wins() {
     }
 }
 
-/// Returns a base history, a merge of two changes to it, and a merge of three changes by a node
-/// that has not seen the first merge.
+/// Returns three histories: a base, a merge of two concurrent changes, and a merge of three
+/// concurrent changes. The three-way merge is created without seeing the two-way merge.
 fn overlapping_merges() -> (History, History, History) {
     let first = History::new(layout(&[1; 5], 1));
     let mut more = members(&[1; 8], 1, 0);
@@ -480,7 +480,8 @@ fn rebalance_settings_merge_commutatively_and_reset_on_settling() {
     );
 }
 
-/// One node settles a transition while an operator pauses it on another node.
+/// Tests the race in which one node settles a transition while an operator pauses it on another
+/// node.
 #[test]
 fn pause_of_a_settled_transition_does_not_affect_the_next() {
     let (first, fourth) = cluster_and_new_member();
@@ -494,8 +495,8 @@ fn pause_of_a_settled_transition_does_not_affect_the_next() {
     assert!(end.with_control(Some(true), None).merge(&paused).unwrap().control().paused);
 }
 
-/// Replaces one node with another: the new node fetches every partition, and the old node hands off
-/// all its data.
+/// Tests progress reporting during a node replacement, in which the new node fetches every
+/// partition and the old node hands off all its data.
 #[test]
 fn progress_is_monotonic_and_continues_after_the_transfer() {
     let (first, fourth) = cluster_and_new_member();

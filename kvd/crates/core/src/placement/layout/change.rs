@@ -12,7 +12,7 @@ use crate::placement::planner;
 use crate::placement::table::Table;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One difference between a child layout and its parent.
+/// A change that is applied to a layout to create a child layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Adds a node.
@@ -48,9 +48,10 @@ pub enum Change {
 }
 
 impl Layout {
-    /// Creates a child layout by applying `changes` in order. The new tables are planned from the
-    /// parent's, or from `base` if given, and keep existing assignments where balance allows. The
-    /// slots in `base` index its member list, which must be ordered by UID.
+    /// Creates a child layout by applying `changes` in order. The new partition tables are derived
+    /// from the parent's tables, or from `base` if it is given. Existing assignments are kept as
+    /// far as balance allows. The slots in `base` are indexes into its member list, which must be
+    /// ordered by UID.
     ///
     /// # Errors
     ///
@@ -182,9 +183,10 @@ impl Layout {
         }
     }
 
-    /// Plans a table for every replication factor in use, starting from `base`, whose slots index
-    /// `from`. `replacements` maps each replaced node to its successor. If `replans` is false, only
-    /// tables missing from `base` are planned.
+    /// Plans a partition table for every replication factor in use, starting from the tables in
+    /// `base`. The slots in `base` are indexes into `from`. `replacements` maps each replaced node
+    /// to its successor. If `replans` is `false`, only tables that are missing from `base` are
+    /// planned.
     pub(super) fn plan_from(
         &mut self,
         from: &[Member],
@@ -227,12 +229,12 @@ impl Layout {
         Ok(())
     }
 
-    /// Merges concurrent heads of one cluster. Every node that knows the same heads produces the
-    /// same bytes.
+    /// Merges concurrent layouts (heads) of one cluster. The merge is deterministic: the same heads
+    /// produce the same bytes on every node.
     ///
-    /// For each node and keyspace, the newest entry wins. The greater stamp is newer; for equal
-    /// stamps a removal wins, and then the greater encoding. The tables are planned from those of
-    /// the deepest head.
+    /// For each node and keyspace, the entry with the highest stamp wins. If the stamps are equal,
+    /// a removal wins, and any remaining tie is broken by comparing the encodings. The partition
+    /// tables are derived from the tables of the deepest head.
     ///
     /// All changes are preserved unless they conflict. If fewer nodes remain than a keyspace's N,
     /// its N is reduced to the number of nodes.
@@ -271,7 +273,8 @@ impl Layout {
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {
-        /// The precedence of one head's entry for a node. The greatest wins.
+        /// The sort key that decides between the heads' entries for one node. The entry with the
+        /// greatest key wins.
         type Precedence = (u64, bool, Vec<u8>);
         let mut newest: BTreeMap<Uid, (Precedence, Result<Member, RemovedNode>)> = BTreeMap::new();
         for head in heads {
@@ -383,10 +386,11 @@ impl Layout {
         self.resolve_keyspace_conflicts();
     }
 
-    /// Resolves duplicate keyspace names. If one side changed a keyspace that the other dropped and
-    /// recreated, the recreated one keeps the name. If both sides created a keyspace with the same
-    /// name but different IDs, for example because one uses key groups, the older keeps the name
-    /// and the newer is named after its ID.
+    /// Resolves duplicate keyspace names after a merge. If one side changed a keyspace that the
+    /// other side dropped and recreated, the recreated keyspace keeps the name. Both sides may also
+    /// have created keyspaces with the same name but different IDs, for example because only one
+    /// uses key groups. In that case the older keyspace keeps the name, and the newer one is
+    /// renamed to its ID.
     fn resolve_keyspace_conflicts(&mut self) {
         let mut newest: BTreeMap<String, u32> = BTreeMap::new();
         for keyspace in self.keyspaces.values() {

@@ -12,10 +12,11 @@ use super::encoding::Reader;
 use super::{Layout, LayoutError};
 use std::io::{self, Read, Write};
 
-/// A fast Zstandard compression level. A matching dictionary leaves little to compress.
+/// The Zstandard compression level. A fast level is sufficient, because the dictionary already
+/// matches most of the data.
 const COMPRESSION_LEVEL: i32 = 3;
 
-/// The maximum decompressed size of each part of a layout, in bytes.
+/// The maximum decompressed size of a layout's metadata or tables, in bytes.
 const PART_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The base-2 logarithm of the maximum Zstandard window, which must cover both the dictionary and
@@ -48,8 +49,8 @@ impl Layout {
         Self::decode(&bytes)
     }
 
-    /// Encodes this layout's tables with the slots and partition count of `next`, as if no replica
-    /// had moved.
+    /// Builds the compression dictionary for the tables of layout `next`. The dictionary is this
+    /// layout's tables, re-encoded with the member slots and partition count of `next`.
     fn table_dictionary(&self, next: &Self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         for table in self.tables.values() {

@@ -236,7 +236,7 @@ impl Layout {
         out
     }
 
-    /// Encodes everything that precedes the partition tables.
+    /// Encodes the layout's metadata, which is every field except the partition tables.
     pub(super) fn encode_metadata(&self) -> Vec<u8> {
         let version = self.version();
         let mut out = Vec::new();
@@ -309,9 +309,9 @@ impl Layout {
         }
     }
 
-    /// Decodes and fully validates a layout, and computes its ID from the bytes. The tables are
-    /// used as stored rather than replanned, because another release's planner may produce
-    /// different ones.
+    /// Decodes and fully validates a layout, and computes its ID from the bytes. The partition
+    /// tables are used as stored and are not replanned, because the planner in another release may
+    /// produce different tables.
     ///
     /// # Errors
     ///
@@ -341,8 +341,8 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Decodes and validates everything that precedes the tables. Also returns the encoding
-    /// version.
+    /// Decodes and validates the layout's metadata. Returns a layout without partition tables, and
+    /// the encoding version.
     pub(super) fn read_metadata(reader: &mut Reader<'_>) -> Result<(Self, u8), LayoutError> {
         if reader.take(MAGIC.len())? != MAGIC {
             return Err(LayoutError::Magic);
@@ -356,7 +356,7 @@ impl Layout {
         Ok((layout, version))
     }
 
-    /// Decodes everything that precedes the tables, checking only counts and ordering.
+    /// Decodes the layout's metadata, validating only the length and order of its lists.
     fn decode_metadata(reader: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
         let has_stamps = version >= VERSION_STAMPED;
         let mut parents = Vec::new();

@@ -10,13 +10,13 @@ use proto_base::ttl::WANTED;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
     /// The bytes decode to a layout but are not its canonical encoding.
-    #[error("layout is not in its canonical encoding")]
+    #[error("invalid layout: the encoding is not canonical")]
     Encoding,
     /// The bytes are not a valid delta from the base layout.
     #[error("layout delta is malformed or does not match the base layout")]
     Delta,
     /// The layout has no members.
-    #[error("a layout needs at least one member")]
+    #[error("invalid layout: at least one member is required")]
     NoMembers,
     /// The number of members exceeds [`MEMBERS_MAX`].
     #[error("too many members: {found} exceeds the limit of {MEMBERS_MAX}")]
@@ -26,9 +26,10 @@ pub enum LayoutError {
     #[error("too many keyspaces: {found} exceeds the limit of {allowed}")]
     TooManyKeyspaces { found: usize, allowed: usize },
     /// The required keyspace `default` is missing.
-    #[error("the keyspace `{DEFAULT_KEYSPACE}` is missing")]
+    #[error("invalid layout: the required keyspace `{DEFAULT_KEYSPACE}` is missing")]
     NoDefaultKeyspace,
-    /// A name is invalid. `what` is the kind of object that it names.
+    /// A cluster, node, zone or keyspace name is invalid. `what` identifies which kind of name it
+    /// is.
     #[error(
         "invalid {what} name `{}`: must be 1 to {NAME_BYTES_MAX} characters from A-Z a-z 0-9 . _ -",
         name.escape_debug()
@@ -41,7 +42,7 @@ pub enum LayoutError {
         address.escape_debug()
     )]
     Address { address: String },
-    /// A weight is zero or large enough to overflow sums.
+    /// A node's weight is zero or exceeds [`WEIGHT_MAX`].
     #[error("invalid weight {weight} for node {name}: must be between 1 and {WEIGHT_MAX}")]
     Weight { name: String, weight: u32 },
     /// Two members have the same UID, name or address.
@@ -83,7 +84,7 @@ pub enum LayoutError {
          or depth 2 to {DEPTH_MAX} with 1 to {PARENTS_MAX} parents"
     )]
     Depth { depth: u64, parents: usize },
-    /// A keyspace's stamp is not the depth of this layout or of an ancestor.
+    /// A keyspace's stamp is zero or greater than the layout's depth.
     #[error(
         "invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
          {depth}"
@@ -96,7 +97,7 @@ pub enum LayoutError {
     )]
     PartitionBits { found: u32 },
     /// The bytes do not start with the layout magic number.
-    #[error("not a layout: the data does not start with `KVDL`")]
+    #[error("invalid layout: the data does not start with the magic number `KVDL`")]
     Magic,
     /// The encoding version is unknown, probably because it is from a later release.
     #[error(
@@ -117,7 +118,7 @@ pub enum LayoutError {
     #[error("unexpected {bytes} trailing bytes after the layout")]
     Trailing { bytes: usize },
     /// A list is not in the order that the canonical encoding requires.
-    #[error("the layout's {what} are not in strictly ascending order")]
+    #[error("invalid layout: the {what} are not in strictly ascending order")]
     Order { what: &'static str },
     /// The mode byte is unknown.
     #[error("invalid mode {found} for keyspace {keyspace}: expected 0 (sloppy) or 1 (strict)")]
@@ -146,8 +147,8 @@ pub enum LayoutError {
          as / or :"
     )]
     GroupBy { keyspace: String },
-    /// The keyspace's ID happens to contain a key group or linearizable marker that does not match
-    /// its settings.
+    /// The ID derived from the keyspace's name collides with the IDs reserved for grouped or
+    /// linearizable keyspaces.
     #[error("the name of keyspace {keyspace} maps to a reserved ID; choose another name")]
     KeyspaceIdReserved { keyspace: String },
     /// The conflict resolution byte is unknown.
@@ -172,7 +173,8 @@ pub enum LayoutError {
     #[error("cannot change keyspace `{name}`: it does not exist")]
     NoSuchKeyspace { name: String },
     /// Two keyspaces have the same name, or one is listed as both live and dropped.
-    #[error("keyspace `{name}` is listed twice, or as both live and dropped")]
+    #[error("invalid layout: keyspace `{name}` is listed twice, or is listed as both existing and \
+         dropped")]
     DuplicateKeyspace { name: String },
     /// The node to change or remove is not a member.
     #[error("node {uid} is not a cluster member")]
@@ -184,7 +186,7 @@ pub enum LayoutError {
     #[error("layout note of {found} bytes exceeds the limit of {NOTE_BYTES_MAX} bytes")]
     Note { found: usize },
     /// A node is listed as both a member and removed.
-    #[error("node {uid} is listed as both a member and removed")]
+    #[error("invalid layout: node {uid} is listed both as a member and as a removed node")]
     MemberAlsoRemoved { uid: Uid },
     /// The partition table cannot be planned.
     #[error(transparent)]

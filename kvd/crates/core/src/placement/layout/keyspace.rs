@@ -20,8 +20,8 @@ pub enum Mode {
 /// The policy for resolving concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum ConflictPolicy {
-    /// Concurrent writes are kept as siblings until a write whose context covers them replaces
-    /// them.
+    /// Concurrent writes are kept as siblings. The siblings are replaced by the next write whose
+    /// causal context covers them.
     #[default]
     Siblings,
     /// The write with the latest timestamp wins.
@@ -57,11 +57,11 @@ pub struct Keyspace {
     pub ttl_max_ms: u64,
     /// The maximum value size, from 1 to [`VALUE_BYTES_MAX`] bytes.
     pub value_bytes_max: u32,
-    /// The depth of the layout that last changed the keyspace. That layout overwrites any value set
-    /// by the caller.
+    /// The depth of the layout that last changed the keyspace. This field is assigned
+    /// automatically, and any value set by the caller is overwritten.
     pub stamp: u64,
-    /// The number of earlier keyspaces with this name that were dropped. It is set by the layout
-    /// that creates the keyspace.
+    /// The number of dropped keyspaces that previously had this name. This field is assigned
+    /// automatically when the keyspace is created.
     pub generation: u32,
     /// The keyspace's name at creation, if a merge renamed it to resolve a name conflict. See
     /// [`Layout::merge`](super::Layout::merge).
@@ -87,8 +87,9 @@ impl Keyspace {
         self.original_name.as_ref().unwrap_or(&self.name)
     }
 
-    /// Returns the TTL for a put that requests `requested_ms`, or the default TTL if it requests
-    /// none. 0 means no expiry. Returns `None` if the TTL would exceed the keyspace's maximum.
+    /// Returns the TTL to apply to a put, in milliseconds: `requested_ms` if it is given, and the
+    /// keyspace's default otherwise. 0 means no expiry. Returns `None` if the TTL would exceed the
+    /// keyspace's maximum.
     pub fn effective_ttl(&self, requested_ms: Option<u64>) -> Option<u64> {
         let default_ms = if self.ttl_ms > 0 { self.ttl_ms } else { self.ttl_max_ms };
         let ttl_ms = requested_ms.unwrap_or(default_ms);
@@ -137,9 +138,9 @@ impl Keyspace {
     }
 }
 
-/// Computes a keyspace's ID. A recreated keyspace gets a different ID from the dropped one, so that
-/// leftover data of the old keyspace is never read as part of the new one, and new data is never
-/// cleaned up as a leftover.
+/// Computes a keyspace's ID. A keyspace that is dropped and recreated gets a new ID. Leftover data
+/// from the old keyspace is therefore never read as part of the new one, and cleaning up the old
+/// data never deletes new data.
 fn compute_keyspace_id(
     name: &str,
     generation: u32,

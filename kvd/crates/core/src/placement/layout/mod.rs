@@ -43,7 +43,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The stamp of the members and keyspaces in a cluster's first layout.
 const STAMP_FIRST: u64 = 1;
 
-/// The zone spread of layouts encoded before the field existed: use as many zones as are available.
+/// The zone spread assumed for layouts that were encoded before the field existed. It spreads
+/// replicas across as many zones as possible.
 const LEGACY_SPREAD: (u8, u64) = (N_MAX, STAMP_FIRST);
 
 /// The record of a removed node. A removed node never rejoins; a host that returns joins as a new
@@ -68,14 +69,15 @@ pub struct Layout {
     depth: u64,
     cluster_name: String,
     partition_bits: u32,
-    /// The number of zones that a partition's replicas must span if that many exist, and the depth
-    /// at which this was set.
+    /// The zone spread, as `(zones, stamp)`. `zones` is the number of zones that a partition's
+    /// replicas must span, if that many exist. `stamp` is the depth of the layout that set the
+    /// value.
     spread: (u8, u64),
     /// An opaque note from the layout's creator. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
-    /// The depth of the layout that last changed each member. Members with a stamp of 1 are
-    /// omitted.
+    /// The depth of the layout that last changed each member. Members that are unchanged since the
+    /// first layout are omitted.
     stamps: BTreeMap<Uid, u64>,
     removed: BTreeMap<Uid, RemovedNode>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
@@ -85,8 +87,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Creates the first layout of a cluster, with depth 1 and a planned partition table.
-    /// `default_keyspace` must be named [`DEFAULT_KEYSPACE`].
+    /// Creates the first layout of a cluster and plans its partition table. `default_keyspace` must
+    /// be named [`DEFAULT_KEYSPACE`].
     ///
     /// # Errors
     ///
@@ -147,8 +149,8 @@ impl Layout {
         &self.parents
     }
 
-    /// Returns the depth: 1 for the first layout, and otherwise one more than that of the deepest
-    /// parent.
+    /// Returns the layout's depth. The first layout has depth 1, and every other layout is one
+    /// deeper than its deepest parent.
     pub fn depth(&self) -> u64 {
         self.depth
     }
@@ -220,8 +222,8 @@ impl Layout {
         self.keyspaces.get(&id)
     }
 
-    /// Returns whether this layout differs from its parent `before` in nothing but member
-    /// addresses.
+    /// Returns whether member addresses are the only difference between this layout and its parent
+    /// `before`.
     pub fn differs_only_by_addresses(&self, before: &Self) -> bool {
         let elsewhere = |(now, was): (&Member, &Member)| {
             *now == Member { address: now.address.clone(), ..was.clone() }
@@ -259,14 +261,14 @@ impl Layout {
         self.table(n).row(partition)
     }
 
-    /// Returns the replicas of `partition` for replication factor `n`. Panics under the same
-    /// condition as [`Layout::row`].
+    /// Returns the replicas of `partition` for replication factor `n`. Panics if no keyspace has
+    /// that replication factor.
     pub fn replicas(&self, n: u8, partition: u32) -> impl Iterator<Item = &Member> {
         self.row(n, partition).iter().map(|&slot| &self.members[usize::from(slot)])
     }
 
-    /// Returns the number of partitions that each slot stores for replication factor `n`. Panics
-    /// under the same condition as [`Layout::row`].
+    /// Returns the number of partitions assigned to each member slot for replication factor `n`.
+    /// Panics if no keyspace has that replication factor.
     pub fn copies(&self, n: u8) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
         for &slot in self.table(n).slots() {
@@ -275,8 +277,8 @@ impl Layout {
         copies
     }
 
-    /// Returns the number of partitions that each slot should store: its share by weight, subject
-    /// to the zone constraints. Panics under the same condition as [`Layout::row`].
+    /// Returns the ideal number of partitions for each member slot, based on the members' weights
+    /// and the zone constraints. Panics if no keyspace has replication factor `n`.
     pub fn fair_shares(&self, n: u8) -> Vec<Share> {
         let (n, bits) = (self.table(n).n(), self.partition_bits);
         let shares = planner::fair_shares(&self.members, n, bits, self.spread.0);

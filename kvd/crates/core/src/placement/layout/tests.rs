@@ -30,7 +30,7 @@ fn error_with_first_member(change: impl FnOnce(&mut Member)) -> String {
     genesis(members).unwrap_err().to_string()
 }
 
-/// Returns the layout as it would have been before the zone spread field existed.
+/// Returns the layout with the zone spread that is assumed for older encodings.
 fn with_legacy_spread(layout: Layout) -> Layout {
     Layout { spread: LEGACY_SPREAD, ..layout }.seal().unwrap()
 }
@@ -86,7 +86,7 @@ fn validation_errors_state_the_allowed_range() {
     assert_eq!(error_with_default_keyspace(|k| k.value_bytes_max = 0), limit);
     assert_eq!(
         error_with_default_keyspace(|k| k.name = "x".into()),
-        "the keyspace `default` is missing"
+        "invalid layout: the required keyspace `default` is missing"
     );
     let name = "invalid keyspace name `a b`: must be 1 to 64 characters from A-Z a-z 0-9 . _ -";
     assert_eq!(error_with_default_keyspace(|k| k.name = "a b".into()), name);

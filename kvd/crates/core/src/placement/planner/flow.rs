@@ -1,28 +1,32 @@
-//! Resolves the deficits that direct moves cannot, using shortest augmenting paths.
+//! Uses shortest augmenting paths to resolve the replica deficits that direct moves cannot resolve.
 //!
-//! The network has a vertex for each node, each partition and each zone of a partition. A path
-//! starts at a node that lacks a replica. That node enters a partition and displaces another node,
-//! which enters another partition, and so on, until a hole is filled or an overloaded node is
-//! displaced. These endpoints are the sinks. Entering costs 1 move, or 0 if the node stored the
-//! partition before. Displacing a node that had moved into the partition refunds a move.
+//! The flow network has a vertex for each node, each partition and each (partition, zone) pair. A
+//! path starts at a node that is below its target. That node enters a partition and displaces
+//! another node, which in turn enters another partition. The path ends at a sink: an empty table
+//! entry (a hole) or an overloaded node. Entering a partition costs one move, or nothing if the
+//! node stored the partition before. Displacing a node that had moved into the partition refunds
+//! one move.
 //!
-//! A zone below its cap and its partition reach each other at no cost, so they are merged into one
-//! vertex, the *open* part of the row. A zone at its cap is a separate *part*, which is reachable
-//! from the open part and leads only to the nodes of that zone.
+//! Each row of the table is divided into *parts*. Flow passes between a partition and its zones
+//! below the cap at no cost, so these are merged into one vertex, the *open* part. Each zone at its
+//! cap is a separate *full* part, which is reachable from the open part and leads only to that
+//! zone's nodes.
 //!
-//! Labels are distances to the nearest sink. They are computed backwards from all sinks with a
-//! bucket-based Dijkstra search, which corrects labels where a move is refunded. A depth-first
-//! search along arcs whose labels decrease by exactly the arc's cost then finds many row-disjoint
-//! shortest paths at once. This is a blocking flow, as in Dinic's algorithm and the primal-dual
-//! algorithm (Ahuja, Magnanti, Orlin, *Network Flows*, ch. 9). Labels are never negative, because
-//! no arc has a negative cost before the first move and shortest paths only get longer.
+//! A vertex's label is its distance to the nearest sink. Labels are computed backwards from all
+//! sinks by a bucket-based Dijkstra search, which corrects labels where a move is refunded. A
+//! depth-first search then follows the arcs whose labels decrease by exactly the arc's cost, and
+//! finds many row-disjoint shortest paths in one pass. This is a blocking flow, as in Dinic's
+//! algorithm and the primal-dual algorithm (Ahuja, Magnanti, Orlin, *Network Flows*, ch. 9). Labels
+//! are never negative, because no arc has a negative cost before the first move and shortest paths
+//! only get longer.
 
 use super::Plan;
 use crate::placement::table::EMPTY;
 use std::collections::BTreeMap;
 
-/// The distance from a vertex to the nearest sink, ordered by moves and then by arcs. Counting arcs
-/// keeps a path from crossing zero-cost rows that other paths could use.
+/// The distance from a vertex to the nearest sink, compared first by number of moves and then by
+/// number of arcs. Counting arcs stops a path from needlessly using up zero-cost rows that other
+/// paths could use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Distance {
     moves: u32,
@@ -34,20 +38,20 @@ impl Distance {
     /// The distance of a vertex from which no sink has been reached.
     const INFINITE: Self = Self { moves: u32::MAX, arcs: u32::MAX };
 
-    /// Returns the distance one arc farther from the sink, for an arc that costs `moves`.
+    /// Returns this distance extended by one arc that costs `moves` moves.
     fn plus_arc(self, moves: u32) -> Self {
         Self { moves: self.moves + moves, arcs: self.arcs + 1 }
     }
 
-    /// Returns the distance one arc farther from the sink, for an arc that refunds a move.
+    /// Returns this distance extended by one arc that refunds a move.
     fn plus_refund_arc(self) -> Self {
         debug_assert!(self.moves > 0, "a path to a sink must not have a negative cost");
         Self { moves: self.moves.saturating_sub(1), arcs: self.arcs + 1 }
     }
 }
 
-/// Applies augmenting paths until no node lacks a replica or no path of at most `moves_max` moves
-/// remains.
+/// Applies augmenting paths until every node has reached its target, or until all remaining paths
+/// cost more than `moves_max` moves.
 pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
     if !plan.lacking().any(|_| true) {
         return;
@@ -76,20 +80,23 @@ impl Plan<'_> {
 enum Vertex {
     /// A node, identified by its slot.
     Node(u32),
-    /// A part of a row. 0 is the open part, and k is the full zone whose first node is at position
-    /// k - 1.
+    /// A part of a partition's row, as `(partition, part)`. Part 0 is the open part. Part k is the
+    /// full zone whose first node is at position k - 1 in the row.
     Part(u32, u8),
 }
 
-/// The residual graph. Arcs are not stored but derived from each node's partition lists.
+/// The residual graph of the flow network. Arcs are derived on demand from each node's partition
+/// lists.
 struct Network<'p, 'a> {
     plan: &'p mut Plan<'a>,
-    /// For each node, the partitions that it stored before the plan. May include some that it no
-    /// longer stores.
+    /// For each node, the partitions that it kept from the previous table. The lists may contain
+    /// stale entries for partitions that were reassigned later.
     kept: Vec<Vec<u32>>,
-    /// For each node, the partitions that it gained. May include some that it no longer stores.
+    /// For each node, the partitions newly assigned to it. The lists may contain stale entries for
+    /// partitions that were reassigned later.
     gained: Vec<Vec<u32>>,
-    /// For each node, the partitions that it lost. May include some that it stores again.
+    /// For each node, the partitions taken away from it. The lists may contain stale entries for
+    /// partitions that it regained later.
     lost: Vec<Vec<u32>>,
 }
 
@@ -115,8 +122,8 @@ impl<'p, 'a> Network<'p, 'a> {
         network
     }
 
-    /// Returns whether `slot`, which previously stored `partition`, is still a member but no longer
-    /// stores it.
+    /// Returns whether `slot` has lost `partition`: the node is still a member but is no longer in
+    /// the partition's row. The caller must ensure that the node stored the partition before.
     fn is_lost(&self, partition: usize, slot: usize) -> bool {
         slot < self.plan.members.len() && !self.plan.holds(partition, slot)
     }
@@ -132,7 +139,8 @@ impl<'p, 'a> Network<'p, 'a> {
         self.plan.copies_in(partition, zone) >= self.plan.zones.cap
     }
 
-    /// Returns the part of the row that nodes of `zone` enter and leave.
+    /// Returns the index of the row part that `zone` belongs to: 0 if the zone is below its cap,
+    /// and the zone's own part otherwise.
     fn part(&self, partition: usize, zone: usize) -> u8 {
         if !self.is_zone_full(partition, zone) {
             return 0;
@@ -142,7 +150,7 @@ impl<'p, 'a> Network<'p, 'a> {
         1 + row.take_while(|&&slot| !of(slot)).count() as u8
     }
 
-    /// Returns the zone of a full part.
+    /// Returns the zone that a full (nonzero) part of a row represents.
     fn zone_of(&self, partition: usize, part: u8) -> usize {
         let first = self.plan.row(partition)[usize::from(part) - 1];
         self.plan.zones.zone_of(usize::from(first))
@@ -156,12 +164,13 @@ impl<'p, 'a> Network<'p, 'a> {
         self.plan.load[slot] > self.plan.target[slot]
     }
 
-    /// Computes the distances to the sinks and the number of moves from the nearest underloaded
-    /// node. Returns `None` if that number exceeds `moves_max`.
+    /// Computes each vertex's distance to the nearest sink. Returns the labels and the cost, in
+    /// moves, of the cheapest path from an underloaded node. Returns `None` if that cost exceeds
+    /// `moves_max`.
     ///
-    /// Unless the search is `exhaustive`, vertices at that node's distance are expanded only along
-    /// arcs that refund a move. In rare cases, this leaves a label that was derived from one that
-    /// has since been lowered.
+    /// Unless `exhaustive` is set, vertices at the same distance as the nearest underloaded node
+    /// are expanded only along arcs that refund a move. In rare cases this shortcut leaves a stale
+    /// label, derived from a label that was lowered later.
     fn compute_labels(&self, moves_max: u32, exhaustive: bool) -> Option<(Labels, u32)> {
         let mut labels = Labels::new(self.plan);
         for partition in (0..self.plan.q).filter(|&partition| self.has_hole(partition)) {
@@ -192,8 +201,8 @@ impl<'p, 'a> Network<'p, 'a> {
         (nearest <= moves_max && nearest < u32::MAX).then_some((labels, nearest))
     }
 
-    /// Labels the parts that can displace `slot`. They have the same cost as `slot`, or one move
-    /// less if displacing it refunds a move.
+    /// Relaxes the arcs into node `slot` by labelling the row parts from which it can be displaced.
+    /// A part gets the same cost as the node, or one move less if the displacement refunds a move.
     fn label_from_node(
         &self,
         labels: &mut Labels,
@@ -215,8 +224,9 @@ impl<'p, 'a> Network<'p, 'a> {
         }
     }
 
-    /// Labels the vertices that lead to a part of a row. A node that enters it costs one more move,
-    /// unless it stored the partition before. The open part leads to the full parts at no cost.
+    /// Relaxes the arcs into a row part by labelling the vertices that lead to it. Entering the
+    /// part costs a node one move, unless the node stored the partition before. Going from the open
+    /// part to a full part costs nothing.
     fn label_from_part(&self, labels: &mut Labels, partition: usize, part: u8, distance: Distance) {
         if part > 0 {
             labels.lower_part(partition, 0, distance.plus_arc(0));
@@ -253,8 +263,8 @@ impl<'p, 'a> Network<'p, 'a> {
         walk.found
     }
 
-    /// Applies a path: each node replaces the next node in the partition between them. The last
-    /// node may fill a hole instead.
+    /// Applies an augmenting path to the table. Each node on the path replaces the next node in the
+    /// partition that connects them. The last node may fill an empty entry instead.
     fn apply(&mut self, path: &[Vertex]) {
         let (mut taker, mut at) = (None, 0);
         for &vertex in path {
@@ -290,7 +300,7 @@ impl<'p, 'a> Network<'p, 'a> {
 /// ends.
 struct Labels {
     node: Vec<Distance>,
-    /// The labels of the parts, with n + 1 entries per row.
+    /// The labels of the row parts, with n + 1 entries per row.
     part: Vec<Distance>,
     width: usize,
     /// The vertices still to be expanded, by distance.
@@ -298,21 +308,22 @@ struct Labels {
     /// The smallest label of any underloaded node.
     nearest: Distance,
     lacking: Vec<bool>,
-    /// The number of zones; `of_slot` gives the zone of each slot.
+    /// The number of zones in the cluster.
     zones: usize,
     of_slot: Vec<u16>,
-    /// For each distance, the nodes that could still be lowered to it.
+    /// For each distance, the nodes whose labels can still be lowered to that distance.
     farther: BTreeMap<Distance, UnlabelledNodes>,
-    /// For each distance, the parts with that label: one list of open parts, then one list of full
-    /// parts per zone.
+    /// The labelled row parts, grouped by distance. Each distance has one list of open parts,
+    /// followed by one list of full parts per zone.
     reached: BTreeMap<Distance, Vec<Vec<(u32, u8)>>>,
 }
 
-/// The nodes whose labels exceed a given distance, by zone. Almost any node of a zone can enter
-/// almost any row, so the first few rows label all of them except the nodes already in those rows.
+/// The nodes whose labels exceed a given distance, grouped by zone. The lists shrink quickly:
+/// almost any node can enter almost any row, so expanding the first few rows labels every node that
+/// is not already in them.
 struct UnlabelledNodes {
     by_zone: Vec<Vec<u32>>,
-    /// The zones that still have such nodes.
+    /// The zones whose lists in `by_zone` may still contain nodes.
     zones: Vec<usize>,
 }
 
@@ -374,15 +385,17 @@ impl Labels {
         }
     }
 
-    /// Records a part in the list for its distance. `zone` is set if the part is a full zone.
+    /// Adds a row part to the list of parts at `distance`. `zone` is the part's zone if it is a
+    /// full part, and `None` if it is the open part.
     fn record_part(&mut self, distance: Distance, partition: usize, part: u8, zone: Option<usize>) {
         let lists = self.reached.entry(distance).or_default();
         lists.resize(self.zones + 1, Vec::new());
         lists[zone.map_or(0, |zone| zone + 1)].push((partition as u32, part));
     }
 
-    /// Lowers to `label` every node that fits a row and belongs to a zone that may enter it. `only`
-    /// is set if just one zone may enter.
+    /// Lowers the label of every node that can enter a row part to `label`. `enters` selects the
+    /// eligible zones and `fits` the eligible nodes. If `only` is set, only that zone is
+    /// considered.
     fn lower_entering_nodes(
         &mut self,
         label: Distance,
@@ -424,22 +437,24 @@ impl Labels {
     }
 }
 
-/// A depth-first search along the labels. A vertex that led to no path is not visited again.
+/// A depth-first search for shortest augmenting paths, guided by the distance labels. Dead-end
+/// vertices are not revisited.
 struct PathSearch<'l> {
     labels: &'l Labels,
     node_seen: Vec<bool>,
     part_seen: Vec<bool>,
-    /// The rows that a path has used, whose labels are therefore no longer valid.
+    /// For each row, whether a path has already used it. The labels of a used row are no longer
+    /// valid.
     row_used: Vec<bool>,
-    /// The scan position in each list of [`Labels::reached`], keyed by distance, the zone of the
-    /// scanning nodes, and list index.
+    /// The scan cursors for the lists in [`Labels::reached`], keyed by `(distance, zone of the
+    /// scanning node, list index)`.
     cursors: BTreeMap<(Distance, usize, usize), Cursor>,
     /// Whether any path has been found.
     found: bool,
 }
 
-/// The position that the nodes of one zone have reached in a list. Entries that none of them can
-/// use are not examined twice.
+/// A scan position in a list of row parts, shared by all nodes of one zone. Sharing the cursor
+/// avoids rescanning entries that no node of the zone can use.
 #[derive(Default)]
 struct Cursor {
     next: usize,
@@ -448,7 +463,7 @@ struct Cursor {
     passed: Vec<usize>,
 }
 
-/// A vertex on the search stack, and the position reached in its arcs.
+/// A stack frame of the depth-first search: a vertex and the position of the next arc to try.
 struct Frame {
     vertex: Vertex,
     step: u8,
@@ -514,7 +529,7 @@ impl<'l> PathSearch<'l> {
         }
     }
 
-    /// Marks a path as used. Later paths may pass through its nodes but not its rows.
+    /// Marks the rows on a path as used. Later paths may reuse the path's nodes, but not its rows.
     fn mark_used(&mut self, path: &[Vertex]) {
         self.found = true;
         for &vertex in path {
@@ -525,7 +540,7 @@ impl<'l> PathSearch<'l> {
         }
     }
 
-    /// Returns the next part that a node can enter on a shortest path to a sink.
+    /// Returns the next row part that node `slot` can enter on a shortest path to a sink.
     fn next_entered_part(
         &mut self,
         network: &Network<'_, '_>,
@@ -560,8 +575,8 @@ impl<'l> PathSearch<'l> {
         None
     }
 
-    /// Returns the next part in one list that a node fits. `tried` counts the previously skipped
-    /// entries that this node has examined.
+    /// Returns the next row part in the given list that node `slot` can enter. `tried` is the
+    /// number of previously skipped entries that the node has already examined.
     fn next_listed_part(
         &mut self,
         network: &Network<'_, '_>,
@@ -594,7 +609,8 @@ impl<'l> PathSearch<'l> {
         found
     }
 
-    /// Returns whether a part has this label and is still unused and unvisited.
+    /// Returns whether a row part has the given label, has not been visited, and is in a row that
+    /// no path has used.
     fn is_usable(&self, partition: usize, part: u8, label: Distance) -> bool {
         let index = self.labels.index(partition, part);
         !self.row_used[partition] && !self.part_seen[index] && self.labels.part[index] == label

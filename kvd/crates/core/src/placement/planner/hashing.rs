@@ -1,9 +1,10 @@
-//! Deterministic hashes that give every node the same pseudo-random choices.
+//! Deterministic hash functions, which let every node make the same pseudo-random choices during
+//! planning.
 
 use crate::id::Uid;
 
-/// Applies the output function of SplitMix64 (Steele, Lea, Flood, OOPSLA '14), which scatters
-/// adjacent inputs.
+/// Applies the output function of SplitMix64 (Steele, Lea, Flood, OOPSLA '14), which maps adjacent
+/// inputs to unrelated outputs.
 pub(super) fn scramble(input: u64) -> u64 {
     let mut z = input.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -4,7 +4,7 @@ use crate::placement::member::Member;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
-/// A node's fair share of the Q·N replicas, as the fraction `num/den`.
+/// A node's fair share of all partition replicas (Q·N in total), as the fraction `num/den`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
     /// The numerator, which is positive.
@@ -20,8 +20,8 @@ impl Share {
         u64::try_from(ppm).unwrap_or(u64::MAX)
     }
 
-    /// Returns this share divided by the node's purely weight-based share, `weight`/`weights` of
-    /// `replicas`, in parts per million.
+    /// Returns the ratio of this share to the node's purely weight-based share, in parts per
+    /// million. The weight-based share is `replicas * weight / weights`.
     pub(super) fn over_weight_ppm(self, weight: u32, weights: u64, replicas: u64) -> u64 {
         let held = 1_000_000 * u128::from(self.num) * u128::from(weights);
         // No overflow: the numerator is at most 2^63 · 2^36 · 2^20, and the denominator at most
@@ -40,7 +40,8 @@ impl Share {
         self.num.div_ceil(self.den)
     }
 
-    /// Compares the relative loads of two nodes: `mine`/`self` and `theirs`/`other`.
+    /// Compares the utilization of two nodes: load `mine` divided by this share, and load `theirs`
+    /// divided by share `other`.
     pub(super) fn compare(self, mine: u64, other: Self, theirs: u64) -> Ordering {
         let left = u128::from(mine) * u128::from(self.den) * u128::from(other.num);
         let right = u128::from(theirs) * u128::from(other.den) * u128::from(self.num);
@@ -59,8 +60,8 @@ pub(super) struct Zones {
 }
 
 impl Zones {
-    /// Numbers the zones of `members` and computes the per-zone cap that makes a row of `n`
-    /// replicas span `spread` zones, or all zones if there are fewer.
+    /// Assigns an index to each zone of `members` and computes the per-zone replica cap. The cap
+    /// forces `n` replicas to span `spread` zones, or all zones if there are fewer.
     pub(super) fn new(members: &[Member], n: u8, spread: u8) -> Self {
         let mut numbers: BTreeMap<&str, u16> =
             members.iter().map(|member| (member.zone.as_str(), 0)).collect();
@@ -103,8 +104,8 @@ struct WaterLevel {
 }
 
 impl WaterLevel {
-    /// Returns the level at which nodes with these weights store `amount` replicas in total, with
-    /// at most `q` each.
+    /// Computes the water level at which nodes with the given weights store `amount` replicas in
+    /// total, with at most `q` replicas per node.
     fn fill(amount: usize, mut weights: Vec<u32>, q: usize) -> Self {
         assert!(
             amount <= q * weights.len(),
@@ -137,9 +138,11 @@ impl WaterLevel {
     }
 }
 
-/// Computes the shares by water-filling. Q·N replicas are distributed over all nodes. Zones that
-/// overflow are fixed at their capacity, and the rest is redistributed over the other zones until
-/// none overflows. Fixing a zone only raises the level, so a fixed zone stays fixed.
+/// Computes each node's fair share with the water-filling algorithm. All Q·N replicas are first
+/// distributed by weight. Any zone that exceeds its capacity is then pinned at that capacity, and
+/// the remaining replicas are redistributed over the other zones. This repeats until no zone
+/// overflows. Pinning a zone can only raise the water level, so a pinned zone never needs to be
+/// unpinned.
 pub(super) fn compute_shares(zones: &Zones, members: &[Member], n: u8, bits: u32) -> Vec<Share> {
     let q = 1_usize << bits;
     let mut weights = vec![Vec::new(); zones.sizes.len()];

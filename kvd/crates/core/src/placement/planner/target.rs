@@ -9,11 +9,13 @@ use crate::id::Uid;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// The divisor of a node's share that gives the half-width of its tolerance band. A 1% band
-/// prevents rounding from moving data when the shares barely change.
+/// The divisor that determines a node's tolerance band: its load may deviate from its share by
+/// `share / BAND_DIVISOR` (1%). The tolerance prevents rounding from moving data when the shares
+/// barely change.
 const BAND_DIVISOR: u64 = 100;
 
-/// The highest load that a node keeps unchanged, in parts per million of its share.
+/// The highest utilization at which a node keeps its current load, in parts per million of its fair
+/// share.
 const KEPT_PPM_MAX: u64 = 1_025_000;
 
 /// The inputs for computing targets. Slices are indexed by slot, and loads are in replicas.
@@ -28,10 +30,13 @@ pub(super) struct TargetInputs<'a> {
     pub(super) replicas: usize,
 }
 
-/// Computes integer targets that sum to Q·N and respect the caps. A node within its band keeps its
-/// load, a node below it starts at its share, and a node above it starts at the band's upper end.
-/// Any excess is then taken from the most loaded nodes, and any shortfall is given to the least
-/// loaded, relative to their shares.
+/// Computes an integer target load for each node. The targets sum to Q·N and respect the node and
+/// zone caps.
+///
+/// A node within its tolerance band starts with its current load. A node below the band starts with
+/// its fair share, and a node above the band starts at the band's upper limit. Any excess in the
+/// total is then taken from the nodes with the highest utilization, and any shortfall is given to
+/// the nodes with the lowest.
 pub(super) fn compute_targets(inputs: &TargetInputs<'_>) -> Vec<usize> {
     let mut targets = Targets::new(inputs);
     for zone in 0..targets.in_zone.len() {
@@ -51,11 +56,10 @@ pub(super) fn compute_targets(inputs: &TargetInputs<'_>) -> Vec<usize> {
     targets.by_slot
 }
 
-/// The targets while they are being adjusted.
+/// The working state of the target computation.
 struct Targets<'a> {
     inputs: &'a TargetInputs<'a>,
-    /// The minimum and maximum load of each node: its rounded share, plus a small tolerance on each
-    /// side.
+    /// The tolerance band of each node, as `(minimum load, maximum load)`.
     bands: Vec<(usize, usize)>,
     by_slot: Vec<usize>,
     /// The sum of the targets in each zone.
@@ -75,7 +79,8 @@ impl<'a> Targets<'a> {
         Self { inputs, bands, by_slot: of, in_zone }
     }
 
-    /// Removes `over` replicas from the targets of the most loaded nodes that satisfy `among`.
+    /// Lowers the targets by `over` replicas in total, taking from the most loaded nodes that
+    /// satisfy the predicate `among`.
     fn lower_fullest(&mut self, over: usize, among: impl Fn(usize) -> bool) {
         if over == 0 {
             return;
@@ -129,14 +134,15 @@ impl<'a> Targets<'a> {
     }
 }
 
-/// Returns the minimum and maximum load for a node with this share.
+/// Returns the tolerance band for a node with the given share, as `(minimum load, maximum load)`.
 pub(super) fn band(share: Share, q: usize) -> (usize, usize) {
     let (floor, ceil) = (share.floor(), share.ceil());
     let slack = floor / BAND_DIVISOR;
     ((floor - slack) as usize, ((ceil + slack) as usize).min(q))
 }
 
-/// Returns a node's initial target, before the targets are adjusted to the total.
+/// Returns a node's initial target load, before the targets are adjusted to sum to the total number
+/// of replicas.
 fn initial_target(load: usize, fair: Share, (low, high): (usize, usize)) -> usize {
     let kept = load.min(high);
     // For a node with a small share, even one extra replica is a large relative excess.
@@ -144,8 +150,8 @@ fn initial_target(load: usize, fair: Share, (low, high): (usize, usize)) -> usiz
     if kept < low || is_excessive { fair.floor() as usize } else { kept }
 }
 
-/// A node's load relative to its fair share. Ties are broken by a hash of the UID, because the same
-/// nodes would win every tie if UIDs were compared directly.
+/// A node's load relative to its fair share. Ties are broken by a hash of the UID, because
+/// comparing UIDs directly would always favor the same nodes.
 pub(super) struct Utilization {
     pub(super) held: u64,
     pub(super) fair: Share,

@@ -53,8 +53,8 @@ fn count_moves(before: &Table, after: &Table) -> usize {
     rows.map(|p| after.row(p).iter().filter(|s| !before.row(p).contains(s)).count()).sum()
 }
 
-/// Asserts that the table is balanced after a change and that few replicas moved beyond the
-/// minimum.
+/// Asserts that replanning after a membership change yields a balanced table and moves close to the
+/// minimum number of replicas.
 fn assert_few_moves(from: &[Member], to: &[Member]) {
     // A different zone cap invalidates rows that were valid before.
     let few = from.len().min(to.len()) < 3;

@@ -1,5 +1,5 @@
-//! Applies random sequences of changes to a cluster and checks that every table is valid, balanced
-//! and reached with the minimum number of moves.
+//! Applies random sequences of changes to a cluster. Checks that every resulting table is valid and
+//! balanced, and that it moves the minimum number of replicas.
 
 use super::super::target::band;
 use super::super::{Plan, mix, plan, required_partition_bits, scramble};
@@ -221,9 +221,9 @@ fn tables_stay_valid_and_balanced_at_all_cluster_sizes() {
     random_steps(&mut cluster, 2, false);
 }
 
-/// Returns the minimum number of replicas that must move from `before` to any table with the
-/// targets of `plan`. It computes a min-cost flow on the explicit network, using successive
-/// shortest paths with a queue-based Bellman-Ford search.
+/// Computes the minimum number of replica moves needed to get from `before` to any table with the
+/// targets of `plan`. This reference implementation solves min-cost flow on the explicit network,
+/// using successive shortest paths with a queue-based Bellman-Ford search.
 fn exact_moves(plan: &Plan<'_>, before: &Table) -> usize {
     let (nodes, zones, q) = (plan.members.len(), plan.zones.sizes.len(), plan.q);
     let (source, sink) = (0, 1);
