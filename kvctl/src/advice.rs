@@ -12,8 +12,8 @@ const KEYSPACE_COMMANDS: [&str; 19] = [
     "siblings", "resolve", "edit", "locate", "load", "dump", "bench", "ring", "quorum",
 ];
 
-/// Adds the current connection flags to a suggested command. `text` is either the command or a
-/// sentence that ends with a colon and the command.
+/// Adds the connection flags of the current invocation to a suggested command. `text` is either a
+/// kvctl command or a sentence that ends with a colon followed by a kvctl command.
 pub(crate) fn with_current_flags(text: &str) -> String {
     let at = match text.find(": kvctl ") {
         _ if text.starts_with("kvctl ") => 0,
@@ -40,8 +40,8 @@ fn command_line_with(args: impl Iterator<Item = String>, flag: &str) -> String {
     "kvctl ".to_owned() + &words.join(" ")
 }
 
-/// Returns `command` with the connection and keyspace flags from `typed` that it does not already
-/// have.
+/// Returns `command` with the connection and keyspace flags from `global_args` added. Flags that
+/// `command` already contains are not added again.
 fn with_flags(command: &str, typed: &GlobalArgs) -> String {
     let rest = command.strip_prefix("kvctl ").unwrap_or(command);
     let words: Vec<&str> = rest.split(' ').collect();
@@ -103,8 +103,8 @@ mod tests {
         );
     }
 
-    /// Words that, before `kvctl`, show that the text refers to the program and is not a command to
-    /// run.
+    /// Words that mark a following `kvctl` as prose (as in "a newer kvctl") rather than as a
+    /// command to run.
     const PROSE_MARKERS: [&str; 4] = ["a", "this", "newer", "one"];
 
     fn is_incomplete(error: &clap::Error) -> bool {

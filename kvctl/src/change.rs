@@ -3,7 +3,7 @@
 
 use crate::error::Failure;
 use crate::keyspace::{mode_from_name, mode_name};
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, SetNode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -79,8 +79,9 @@ pub(crate) struct Member {
 }
 
 impl Change {
-    /// Returns whether applying another plan is enough to revert this change. A removed node would
-    /// first have to be restarted blank, and a dropped keyspace's data cannot be recovered.
+    /// Returns whether this change can be reverted by applying another plan. Removing a node
+    /// cannot, because the node must first be restarted with an empty data directory. Dropping a
+    /// keyspace cannot, because its data is lost.
     pub(crate) fn can_be_undone(&self) -> bool {
         matches!(
             self,
@@ -92,13 +93,13 @@ impl Change {
     /// value.
     pub(crate) fn to_wire(&self) -> Result<v1::Change, Failure> {
         let kind = match self.clone() {
-            Self::Add(member) => Wanted::Add(member.into()),
-            Self::Remove { node, dead } => Wanted::Remove(RemoveNode { node, dead }),
+            Self::Add(member) => ChangeKind::Add(member.into()),
+            Self::Remove { node, dead } => ChangeKind::Remove(RemoveNode { node, dead }),
             Self::Replace { node, with, dead } => {
-                Wanted::Replace(v1::ReplaceNode { node, with: Some(with.into()), dead })
+                ChangeKind::Replace(v1::ReplaceNode { node, with: Some(with.into()), dead })
             }
             Self::Set { node, weight, zone, address } => {
-                Wanted::Set(SetNode { node, weight, zone, address })
+                ChangeKind::Set(SetNode { node, weight, zone, address })
             }
             Self::CreateKeyspace {
                 name,
@@ -114,7 +115,7 @@ impl Change {
                 group_by,
             } => {
                 let mode = mode_from_name(&mode)? as i32;
-                Wanted::CreateKeyspace(Keyspace {
+                ChangeKind::CreateKeyspace(Keyspace {
                     name,
                     n,
                     r,
@@ -131,31 +132,32 @@ impl Change {
             Self::SetKeyspace { name, n, r, w, mode } => {
                 let mode = mode.map(|mode| mode_from_name(&mode)).transpose()?;
                 let mode = mode.map(|mode| mode as i32);
-                Wanted::SetKeyspace(SetKeyspace { name, n, r, w, mode })
+                ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode })
             }
-            Self::DropKeyspace { name } => Wanted::DropKeyspace(name),
-            Self::Rebalance {} => Wanted::Rebalance(Rebalance {}),
-            Self::Spread { zones } => Wanted::Spread(zones),
-            Self::Undo { op } => Wanted::Undo(op),
-            Self::Cancel { op } => Wanted::Cancel(op),
+            Self::DropKeyspace { name } => ChangeKind::DropKeyspace(name),
+            Self::Rebalance {} => ChangeKind::Rebalance(Rebalance {}),
+            Self::Spread { zones } => ChangeKind::Spread(zones),
+            Self::Undo { op } => ChangeKind::Undo(op),
+            Self::Cancel { op } => ChangeKind::Cancel(op),
         };
         Ok(v1::Change { change: Some(kind) })
     }
 
-    /// Converts a protobuf change. Returns `None` if this version of kvctl does not recognize it.
+    /// Converts a change from its protobuf representation. Returns `None` if this version of kvctl
+    /// does not recognize the kind of change.
     pub(crate) fn from_wire(change: &v1::Change) -> Option<Self> {
         Some(match change.change.clone()? {
-            Wanted::Add(member) => Self::Add(member.into()),
-            Wanted::Remove(RemoveNode { node, dead }) => Self::Remove { node, dead },
-            Wanted::Replace(replace) => Self::Replace {
+            ChangeKind::Add(member) => Self::Add(member.into()),
+            ChangeKind::Remove(RemoveNode { node, dead }) => Self::Remove { node, dead },
+            ChangeKind::Replace(replace) => Self::Replace {
                 node: replace.node,
                 with: replace.with.unwrap_or_default().into(),
                 dead: replace.dead,
             },
-            Wanted::Set(SetNode { node, weight, zone, address }) => {
+            ChangeKind::Set(SetNode { node, weight, zone, address }) => {
                 Self::Set { node, weight, zone, address }
             }
-            Wanted::CreateKeyspace(keyspace) => Self::CreateKeyspace {
+            ChangeKind::CreateKeyspace(keyspace) => Self::CreateKeyspace {
                 mode: mode_name(keyspace.mode()).to_owned(),
                 name: keyspace.name,
                 n: keyspace.n,
@@ -168,18 +170,18 @@ impl Change {
                 ttl_max_ms: keyspace.ttl_max_ms,
                 group_by: keyspace.group_by,
             },
-            Wanted::SetKeyspace(set) => Self::SetKeyspace {
+            ChangeKind::SetKeyspace(set) => Self::SetKeyspace {
                 mode: set.mode.map(|_| mode_name(set.mode()).to_owned()),
                 name: set.name,
                 n: set.n,
                 r: set.r,
                 w: set.w,
             },
-            Wanted::DropKeyspace(name) => Self::DropKeyspace { name },
-            Wanted::Rebalance(Rebalance {}) => Self::Rebalance {},
-            Wanted::Spread(zones) => Self::Spread { zones },
-            Wanted::Undo(op) => Self::Undo { op },
-            Wanted::Cancel(op) => Self::Cancel { op },
+            ChangeKind::DropKeyspace(name) => Self::DropKeyspace { name },
+            ChangeKind::Rebalance(Rebalance {}) => Self::Rebalance {},
+            ChangeKind::Spread(zones) => Self::Spread { zones },
+            ChangeKind::Undo(op) => Self::Undo { op },
+            ChangeKind::Cancel(op) => Self::Cancel { op },
         })
     }
 }
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
     use proto::v1::Mode;
 
-    fn every_change() -> Vec<Wanted> {
+    fn every_change() -> Vec<ChangeKind> {
         let name = || "x".to_owned();
         let member = || NewMember { name: name(), address: "h:1".into(), ..Default::default() };
         let strict = Mode::Strict as i32;
@@ -221,22 +223,22 @@ mod tests {
             ..Default::default()
         };
         vec![
-            Wanted::Add(member()),
-            Wanted::Remove(RemoveNode { node: name(), dead: true }),
-            Wanted::Replace(v1::ReplaceNode { node: name(), with, dead: false }),
-            Wanted::Set(SetNode { node: name(), weight: Some(2), ..Default::default() }),
-            Wanted::CreateKeyspace(keyspace),
-            Wanted::SetKeyspace(SetKeyspace {
+            ChangeKind::Add(member()),
+            ChangeKind::Remove(RemoveNode { node: name(), dead: true }),
+            ChangeKind::Replace(v1::ReplaceNode { node: name(), with, dead: false }),
+            ChangeKind::Set(SetNode { node: name(), weight: Some(2), ..Default::default() }),
+            ChangeKind::CreateKeyspace(keyspace),
+            ChangeKind::SetKeyspace(SetKeyspace {
                 name: name(),
                 mode: Some(strict),
                 ..Default::default()
             }),
-            Wanted::SetKeyspace(SetKeyspace { name: name(), w: Some(1), ..Default::default() }),
-            Wanted::DropKeyspace(name()),
-            Wanted::Rebalance(Rebalance {}),
-            Wanted::Spread(3),
-            Wanted::Undo(name()),
-            Wanted::Cancel(name()),
+            ChangeKind::SetKeyspace(SetKeyspace { name: name(), w: Some(1), ..Default::default() }),
+            ChangeKind::DropKeyspace(name()),
+            ChangeKind::Rebalance(Rebalance {}),
+            ChangeKind::Spread(3),
+            ChangeKind::Undo(name()),
+            ChangeKind::Cancel(name()),
         ]
     }
 
@@ -253,12 +255,12 @@ mod tests {
 
     #[test]
     fn change_is_tagged_by_name_in_json() {
-        let json = |change: Wanted| {
+        let json = |change: ChangeKind| {
             let wire = v1::Change { change: Some(change) };
             serde_json::to_string(&Change::from_wire(&wire).unwrap()).unwrap()
         };
-        assert_eq!(json(Wanted::Rebalance(Rebalance {})), r#"{"rebalance":{}}"#);
-        assert_eq!(json(Wanted::DropKeyspace("x".into())), r#"{"drop_keyspace":{"name":"x"}}"#);
+        assert_eq!(json(ChangeKind::Rebalance(Rebalance {})), r#"{"rebalance":{}}"#);
+        assert_eq!(json(ChangeKind::DropKeyspace("x".into())), r#"{"drop_keyspace":{"name":"x"}}"#);
         assert!(serde_json::from_str::<Change>(r#"{"explode":{}}"#).is_err());
     }
 }

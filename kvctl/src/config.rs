@@ -32,15 +32,16 @@ pub(crate) struct Settings {
     /// Whether the endpoints were given on the command line rather than in the environment or a
     /// file.
     pub has_endpoint_flag: bool,
-    /// A prefix of the ID of the only cluster that the profile may connect to.
+    /// The expected cluster ID, or a prefix of it. If set, kvctl refuses to use nodes of any other
+    /// cluster.
     pub cluster_id: Option<String>,
     pub keyspace: String,
-    /// Whether the keyspace was given on the command line. Otherwise some commands apply to all
-    /// keyspaces.
+    /// Whether the keyspace was given on the command line. If it was not, some commands apply to
+    /// all keyspaces.
     pub has_keyspace_flag: bool,
     pub format: Format,
-    /// The format given on the command line. A format from the environment or a file is only a
-    /// preference, which commands that do not support it ignore.
+    /// The output format given on the command line, if any. Unlike this flag, a format from the
+    /// environment or the config file is ignored by commands that do not support it.
     pub format_flag: Option<Format>,
     pub timeout: Duration,
     /// The timeout given on the command line. For a command that waits, it limits the total wait.
@@ -69,13 +70,14 @@ pub(crate) struct Settings {
 /// The display properties of an output stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stream {
-    /// The terminal width, or `None` if the stream is not a terminal and output is not narrowed.
+    /// The terminal width in columns, or `None` if the stream is not a terminal. Output is fitted
+    /// to the width only on a terminal.
     pub columns: Option<usize>,
     pub color: bool,
 }
 
-/// The message printed when a signal ends the command, which explains what continues and how to
-/// return to it.
+/// The message to print if a signal interrupts the command. It tells the user what is still running
+/// and how to resume or clean up.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InterruptNotice {
     message: Arc<Mutex<Option<String>>>,
@@ -90,7 +92,8 @@ impl InterruptNotice {
         }
     }
 
-    /// Sets whether Ctrl-C is ignored because a child process is using the terminal.
+    /// Sets whether Ctrl-C is ignored. It is ignored while a child process, such as an editor, is
+    /// using the terminal.
     pub(crate) fn ignore_interrupts(&self, held: bool) {
         self.ignores_interrupts.store(held, Ordering::SeqCst);
     }
@@ -100,7 +103,8 @@ impl InterruptNotice {
         self.ignores_interrupts.load(Ordering::SeqCst)
     }
 
-    /// Prints the message on a new line, because a progress bar may occupy the current one.
+    /// Prints the interrupt message, if one is set. The message starts on a new line because a
+    /// progress bar may occupy the current line.
     pub(crate) fn print(&self) {
         if let Ok(stored) = self.message.lock()
             && let Some(text) = &*stored
@@ -240,8 +244,8 @@ fn read(
     Ok((file, guards, path.parent().map(Path::to_owned)))
 }
 
-/// Returns whether a flag confirms the action. A protected profile requires `--confirm` with its
-/// name.
+/// Returns whether the action was confirmed by a command-line flag. For a protected profile,
+/// `--yes` is not sufficient and `--confirm PROFILE` is required.
 fn is_confirmed(
     flags: &GlobalArgs,
     profile: Option<&str>,
@@ -302,7 +306,7 @@ fn color(
 
 fn duration(name: &str, text: Option<String>) -> Result<Option<Duration>, Failure> {
     text.map(|text| {
-        parse_duration(&text).map_err(|why| Failure::usage(format!("{name} {text:?} {why}")))
+        parse_duration(&text).map_err(|why| Failure::usage(format!("invalid {name} setting {text:?}: {why}")))
     })
     .transpose()
 }

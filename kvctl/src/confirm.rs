@@ -1,5 +1,5 @@
-//! Confirmation prompts for changes. If prompting is not possible, the error shows a command that
-//! needs no prompt.
+//! Confirmation prompts for changes. If prompting is not possible, the error suggests a command
+//! line that skips the prompt.
 
 use crate::advice;
 use crate::config::Settings;
@@ -36,7 +36,8 @@ pub(crate) fn require_confirmable(settings: &Settings, what: &str) -> Result<(),
     .field("command", command.into()))
 }
 
-/// Succeeds only if the action is confirmed by a flag or at the prompt.
+/// Asks the user to confirm an action, unless a flag has already confirmed it. Fails if the action
+/// is not confirmed.
 pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(), Failure> {
     require_confirmable(settings, &question.action)?;
     if settings.yes {

@@ -1,5 +1,8 @@
-//! The connection to the cluster. It connects on first use, gives every call a deadline, fails over
-//! once if the connection is lost, and skips every node that rejects requests.
+//! The connection to the cluster.
+//!
+//! The connection is established lazily, and every call has a deadline. If the connection is lost,
+//! a call fails over to another node once. Nodes that reject all requests, such as draining nodes,
+//! are skipped.
 
 use crate::config::Settings;
 use crate::error::Failure;
@@ -31,9 +34,9 @@ type Attempt<'a, T> = &'a (dyn Fn(&Client, Duration) -> Reply<T> + Sync);
 /// The connection to one cluster.
 pub(crate) struct Connection {
     settings: Settings,
-    /// The cached member addresses, from an earlier command or from this one.
+    /// The cached member addresses, either loaded from disk or fetched by the current command.
     cached_seeds: std::sync::Mutex<Option<Seeds>>,
-    /// Whether this command has already seen the member list.
+    /// Whether the current command has already fetched the member list.
     seen: AtomicBool,
     current: Mutex<ConnectionState>,
 }
@@ -46,11 +49,11 @@ struct ConnectionState {
     failed: Option<(Instant, ConnectFailure)>,
 }
 
-/// The reasons why no connection could be established.
+/// The reasons that a connection could not be established to any node.
 #[derive(Clone, Debug, Default)]
 struct ConnectFailure {
     nodes: Unreachable,
-    /// The most serious result of checking the responding nodes' cluster IDs.
+    /// The most severe reason for which a responding node failed the cluster ID check.
     rejection: Option<NodeRejection>,
 }
 
@@ -65,7 +68,7 @@ enum NodeRejection {
     WrongCluster(String),
 }
 
-/// A connected client. `number` increases with each reconnection.
+/// A connected client and its connection number, which increases with each reconnection.
 #[derive(Clone)]
 struct Link {
     client: Client,
@@ -84,7 +87,7 @@ pub(crate) enum RetryPolicy {
 }
 
 impl Connection {
-    /// Creates a connection that connects on first use.
+    /// Creates a handle that connects lazily, when the first call is made.
     pub(crate) fn new(settings: &Settings) -> Self {
         let kept =
             settings.seeds.as_ref().and_then(|folder| Seeds::read(folder, &settings.endpoints));
@@ -96,8 +99,8 @@ impl Connection {
         }
     }
 
-    /// Creates a connection that uses only the given endpoints, so that cached addresses of another
-    /// cluster are never tried.
+    /// Creates a connection that uses only the configured endpoints and ignores the seed cache,
+    /// which may hold the addresses of a different cluster.
     pub(crate) fn without_seed_cache(settings: &Settings) -> Self {
         Self {
             settings: Settings { cluster_id: None, ..settings.clone() },
@@ -112,8 +115,8 @@ impl Connection {
         &self.settings
     }
 
-    /// Makes a call within the timeout. `request` builds the message for each attempt from the time
-    /// that remains.
+    /// Performs an RPC, retrying as `policy` allows until the timeout expires. `request` builds the
+    /// message for each attempt, given the remaining time.
     pub(crate) async fn call<R: Rpc>(
         &self,
         action: &str,
@@ -127,7 +130,8 @@ impl Connection {
         R::decode_reply(reply).map_err(|status| decode_failure(&status, action, kind))
     }
 
-    /// Runs `request` until it succeeds or must not be retried, changing nodes as needed.
+    /// Calls `request` until it succeeds or fails with an error that cannot be retried, failing
+    /// over to other nodes as needed.
     async fn retry<T>(
         &self,
         action: &str,
@@ -201,8 +205,8 @@ impl Connection {
         self.request_view(false).boxed().await
     }
 
-    /// Fetches the cluster view after the connected node has probed every node, if it supports
-    /// that.
+    /// Fetches the cluster view, asking the connected node to probe every other node first. Older
+    /// nodes ignore the probe request.
     pub(crate) async fn probed_view(&self) -> Result<ClusterView, Failure> {
         self.request_view(true).boxed().await
     }
@@ -280,8 +284,9 @@ impl Connection {
         }
     }
 
-    /// Returns a client other than `lost` that is connected to one of `candidates`. Concurrent
-    /// calls that lose the same connection share one reconnection attempt and its result.
+    /// Returns a connection to one of `candidates`, reconnecting if there is no connection or the
+    /// current one is `lost`. Concurrent calls that lose the same connection share a single
+    /// reconnection attempt and its result.
     async fn ensure_connected(
         &self,
         lost: Option<&Link>,
@@ -320,7 +325,8 @@ impl Connection {
         self.settings.connect_timeout.min(self.settings.timeout)
     }
 
-    /// Returns the configured endpoints followed by the cached ones, excluding those in `without`.
+    /// Returns the endpoints to try: the configured endpoints followed by the cached addresses,
+    /// excluding any in `without`.
     fn candidates(&self, without: &[&str]) -> Vec<String> {
         let kept = self.cached_seeds().map(|kept| kept.addresses).unwrap_or_default();
         let mut candidates: Vec<String> = Vec::new();
@@ -354,9 +360,11 @@ impl Connection {
             .map_err(|nodes| ConnectFailure { nodes, rejection: found.into_inner().ok().flatten() })
     }
 
-    /// Verifies a node's cluster ID before anything is read or written. A cached address may now
-    /// belong to another cluster, and a profile may be restricted to one cluster. The error text is
-    /// phrased to follow the address.
+    /// Verifies a node's cluster ID before any data is read or written. The check is needed because
+    /// a cached address may now belong to a different cluster, and a profile may be restricted to
+    /// one cluster.
+    ///
+    /// The error text is a phrase that is appended to the node's address.
     async fn check_cluster(&self, client: &Client) -> Result<(), (String, NodeRejection)> {
         let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());
         let kept = self.cached_seeds().filter(|_| !given);
@@ -430,7 +438,7 @@ impl ConnectFailure {
     }
 }
 
-/// Sorts nodes and keyspaces in natural order.
+/// Sorts the nodes and keyspaces of a cluster view by name, in natural order.
 pub(crate) fn sort_names(view: &mut ClusterView) {
     natural::sort_by_name(&mut view.nodes, |node| &node.name);
     natural::sort_by_name(&mut view.keyspaces, |it| {
@@ -449,8 +457,8 @@ fn join_reasons(tried: &[(String, String)]) -> String {
     tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the timeout to send to the server. It is slightly shorter than the caller's, so that the
-/// server's error arrives before the caller times out.
+/// Returns the timeout to send to the server, in milliseconds. It is slightly shorter than the
+/// client's timeout, so that the server's error arrives before the client times out.
 pub(crate) fn server_ms(budget: Duration) -> u32 {
     let ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
     (ms - (ms / 20).clamp(1.min(ms), 250)).max(1)
@@ -484,7 +492,8 @@ fn decode_failure(status: &Status, action: &str, kind: RetryPolicy) -> Failure {
     if kind == RetryPolicy::Read { failure } else { failure.outcome_unknown() }
 }
 
-/// Returns the reason if the status means that the node rejects all requests.
+/// Returns a description of the rejection if `status` shows that the node is rejecting all
+/// requests, because it is uninitialized, draining or removed.
 fn rejection_reason(status: &Status) -> Option<&'static str> {
     match proto::error::detail(status)?.code() {
         ErrorCode::Blank => Some(NO_CLUSTER),
@@ -495,9 +504,9 @@ fn rejection_reason(status: &Status) -> Option<&'static str> {
     }
 }
 
-/// Ranks the errors of nodes that reject requests, so that the reported error does not depend on
-/// which node was tried last. A draining node ranks highest because it may soon recover, and a
-/// blank node ranks lowest.
+/// Returns the reporting priority of a node's rejection, so that the reported error does not depend
+/// on which node was tried last. A draining node has the highest priority because it may soon
+/// recover, and an uninitialized node has the lowest.
 fn rejection_rank(closed: &Status) -> u8 {
     match proto::error::detail(closed).map(|detail| detail.code()) {
         Some(ErrorCode::Draining) => 2,
@@ -506,7 +515,7 @@ fn rejection_rank(closed: &Status) -> u8 {
     }
 }
 
-/// Returns whether the connection was lost.
+/// Returns whether `status` indicates a lost connection.
 fn is_lost(status: &Status) -> bool {
     proto::error::detail(status).is_none() && Exit::from_status(status) == Exit::Unreachable
 }

@@ -1,11 +1,12 @@
-//! Recognizes values that may be the parts of a counter.
+//! Detects values that may be components of a counter.
 //!
-//! An increment sums all integer values of a key. Counters written below protocol level 4 are
-//! stored as such values, and nothing distinguishes them from a conflict between puts of that time.
+//! An increment sums all of a key's integer values. Below protocol level 4, a counter is stored as
+//! plain integer siblings, which cannot be distinguished from siblings created by conflicting puts
+//! at those levels.
 
 use proto::v1::Sibling;
 
-/// Returns whether a stored value is a counter or may be a part of one.
+/// Returns whether a stored value is a counter or may be a component of a counter.
 pub(crate) fn may_be_part(sibling: &Sibling) -> bool {
     !sibling.is_from_put && integer(&sibling.value).is_some()
 }
@@ -15,7 +16,8 @@ pub(crate) fn integer(value: &[u8]) -> Option<i64> {
     str::from_utf8(value).ok()?.trim().parse().ok()
 }
 
-/// Returns the sum of the integers among these values, if there are at least two.
+/// Returns the sum of the values that are integers, or `None` if fewer than two values are
+/// integers.
 pub(crate) fn sum_of_parts<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Option<i128> {
     let parts: Vec<i128> = values.into_iter().filter_map(integer).map(i128::from).collect();
     (parts.len() > 1).then(|| parts.iter().sum())

@@ -1,4 +1,5 @@
-//! Error reporting. An error states what happened, why, the resulting state, and what to try.
+//! Error reporting. Each error describes what happened, its cause, the resulting state, and
+//! suggested next steps.
 
 use crate::advice;
 use crate::exit::Exit;
@@ -32,7 +33,7 @@ struct FailureMessage {
     acks: u32,
     needed: u32,
     replicas: Vec<ReplicaAnswer>,
-    /// Detail lines printed under `what` in human-readable output.
+    /// Detail lines printed below the error description in human-readable output.
     lines: Vec<String>,
     /// Additional fields included in JSON output.
     fields: Map<String, Value>,
@@ -63,14 +64,15 @@ pub(crate) struct FailureDetails {
     state: String,
     /// Suggested actions in prose, one per line.
     help: String,
-    /// Suggested commands that can be run as they are, one per line.
+    /// Suggested commands that can be run without modification, one per line.
     #[serde(rename = "try")]
     tries: String,
     /// The outcome of a write: `applied`, `not_applied` or `unknown`.
     outcome: Option<&'static str>,
     /// The exit code.
     exit: u8,
-    /// Number of replicas that acknowledged the request, out of the `needed` count.
+    /// Number of replicas that acknowledged the request. The `needed` field gives the required
+    /// number.
     #[serde(skip_serializing_if = "Option::is_none")]
     acks: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -112,7 +114,8 @@ impl Failure {
         Self::new(Exit::Internal, "FILE", format!("{}: {error}", path.display()))
     }
 
-    /// Converts the status of a failed call. `doing` describes the call, such as "get user:42".
+    /// Creates a failure from the gRPC status of a failed call. `action` describes the call, such
+    /// as "get user:42".
     pub(crate) fn from_status(status: &Status, doing: &str) -> Self {
         let exit = Exit::from_status(status);
         if let Some(detail) = proto::error::detail(status) {
@@ -190,7 +193,8 @@ impl Failure {
         self
     }
 
-    /// Marks that a write may have been stored even though it was not acknowledged.
+    /// Marks the outcome of a write as unknown, meaning that it may have been stored even though it
+    /// was not acknowledged.
     pub(crate) fn outcome_unknown(mut self) -> Self {
         self.message.outcome = Some(Outcome::Unknown);
         if self.message.state.is_empty() {
@@ -301,7 +305,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Reports an argument error from clap.
+/// Prints an argument parsing error from clap and returns the usage exit code.
 pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     if !json {
         let _ = error.print();

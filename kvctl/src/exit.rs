@@ -4,8 +4,8 @@ use proto::v1::ErrorCode;
 use std::process::ExitCode;
 use tonic::{Code, Status};
 
-/// The exit code of kvctl. The codes are small integers that scripts can test, and 2 matches clap's
-/// usage errors.
+/// An exit code of kvctl. The values are small integers that scripts can test. Code 2 matches the
+/// code that clap uses for usage errors.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exit {
@@ -110,8 +110,9 @@ impl Exit {
         }
     }
 
-    /// Returns the exit code for a command with several outcomes: the failures' own code if
-    /// everything failed in the same way, and `Partial` for other failures.
+    /// Returns the exit code for a command that processed several items. If every item failed with
+    /// the same code, returns that code. Any other combination that includes a failure returns
+    /// `Partial`.
     pub(crate) fn from_outcomes(done: u64, failed: &[Self]) -> Self {
         match failed {
             [] => Self::Ok,

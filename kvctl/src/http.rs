@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// An error description, phrased so that it can follow the address.
+/// An error description, phrased so that it can be appended to the node's address.
 type ErrorText = String;
 
 /// Settings for opening HTTP/1.1 connections.

@@ -12,7 +12,8 @@ use std::ffi::OsString;
 use std::fmt::Write;
 use std::os::unix::ffi::OsStringExt;
 
-/// Maximum file name length that still leaves room for a suffix on all common file systems.
+/// Maximum length of a file name derived from a key, in bytes. The limit leaves room for a suffix
+/// on all common file systems.
 const FILE_NAME_BYTES_MAX: usize = 200;
 
 /// Parses and validates a command's single key.
@@ -36,7 +37,8 @@ pub(crate) fn parse_many(given: KeyArgs) -> Result<Vec<Bytes>, Failure> {
     literal.chain(base64).chain(hex).map(|key| check(key?)).collect()
 }
 
-/// Returns the bytes of a key prefix, which are empty if none is given.
+/// Converts an optional key prefix argument to bytes. An absent prefix becomes an empty byte
+/// string.
 pub(crate) fn prefix(given: Option<OsString>) -> Bytes {
     given.map_or_else(Bytes::new, |text| text.into_vec().into())
 }
@@ -78,8 +80,9 @@ pub(crate) fn shell_argument(key: &[u8]) -> String {
     }
 }
 
-/// Returns a file name for a key: the percent-encoded key, or its hash if that would be too long.
-/// `~` is also encoded, so a `~0` suffix always denotes a sibling index.
+/// Converts a key to a file name by percent-encoding it, or by hashing it if the encoded name would
+/// be too long. The `~` character is also encoded, so that a suffix such as `~0` always denotes a
+/// sibling index.
 pub(crate) fn file_name(key: &[u8]) -> String {
     let mut name = String::with_capacity(key.len());
     for (position, byte) in key.iter().enumerate() {

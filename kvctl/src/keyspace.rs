@@ -1,4 +1,4 @@
-//! Keyspace policies: construction from flags, names of settings and the JSON representation.
+//! Builds keyspace settings from flags, and converts the settings to display names and JSON.
 
 use crate::args::{CompressionArg, ConflictsArg, KeyspaceOptions, ModeArg};
 use crate::error::Failure;
@@ -84,7 +84,7 @@ pub(crate) fn compression_name(compression: Compression) -> &'static str {
     }
 }
 
-/// A keyspace in JSON output. The partition figures are null for a newly created keyspace.
+/// A keyspace in JSON output. The partition statistics are null for a newly created keyspace.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyspaceJson {
     pub name: String,
@@ -105,7 +105,8 @@ pub(crate) struct KeyspaceJson {
     gets_fail: Option<u32>,
     puts_fail: Option<u32>,
     no_margin: Option<u32>,
-    /// Number of partitions served by fallbacks because they have too few live replicas for R or W.
+    /// Number of partitions that rely on fallback nodes because too few of their primary replicas
+    /// are live to meet R or W.
     by_fallbacks: Option<u32>,
 }
 

@@ -33,8 +33,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time allowed for a command to stop after a signal. It may be blocked writing to a pipe that is
-/// not being read.
+/// Time allowed for a command to stop after a signal. The limit is needed because the command may
+/// be blocked writing to a pipe that has no active reader.
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
@@ -61,9 +61,9 @@ fn main() -> ExitCode {
     exit.unwrap_or_else(|failure| failure.report(settings.error_format())).into()
 }
 
-/// Runs the command in a separate task from the signal handlers, so that a write to a full pipe
-/// cannot block Ctrl-C. Shutting down the runtime drops the command's future and removes its
-/// temporary files.
+/// Runs the command and handles SIGINT and SIGTERM. The command runs in its own task, so that a
+/// blocked write to a full pipe cannot delay Ctrl-C. Shutting down the runtime drops the command's
+/// future, which removes its temporary files.
 fn run(
     runtime: &tokio::runtime::Runtime,
     settings: Settings,

@@ -1,5 +1,7 @@
-//! The plan document used for JSON output, plan files and display. Servers do not store plans, so
-//! applying one sends its changes and the digest of their expected effects.
+//! The plan document, which is used for JSON output, plan files and display.
+//!
+//! Servers do not store plans. To apply a plan, kvctl sends its changes together with a digest of
+//! their expected effects.
 
 use crate::change::Change;
 use crate::error::Failure;
@@ -16,8 +18,8 @@ use std::path::Path;
 /// The schema name of plan files and of printed plans.
 pub(crate) const SCHEMA: &str = "kvctl.plan/v1";
 
-/// A plan for changing the cluster. A plan file wraps it in the same envelope that `-o json`
-/// prints.
+/// A plan for changing the cluster. A plan file contains the plan in the same envelope that `-o
+/// json` prints.
 #[derive(Clone, Debug, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Plan {
     /// The operation ID, which is always null because only an applied plan has an operation.
@@ -162,7 +164,8 @@ impl Plan {
         })
     }
 
-    /// Converts the plan's effects for [`proto::plan`]. The result has no changes and cannot be applied.
+    /// Converts the plan's effects to protobuf, for formatting with [`proto::plan`]. The result
+    /// omits the changes, so it cannot be applied.
     pub(crate) fn summary(&self) -> v1::Plan {
         v1::Plan {
             partition_bits_before: self.partition_bits_before,
@@ -208,7 +211,7 @@ impl Plan {
         from_hex(&self.digest)
     }
 
-    /// Returns the plan's display name, which is the start of its digest.
+    /// Returns the plan's display name, which is the first eight hex digits of its digest.
     pub(crate) fn short_name(&self) -> &str {
         self.digest.get(..8).unwrap_or(&self.digest)
     }
@@ -225,11 +228,11 @@ impl SavedPlan {
             }
             _ => Failure::usage(format!("failed to read plan {shown}: {error}")),
         })?;
-        let no_plan = |why: String| Failure::usage(format!("{shown} is not a plan")).why(why);
+        let no_plan = |why: String| Failure::usage(format!("invalid plan file {shown}")).why(why);
         let file: PlanFile =
             serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
         if file.schema != SCHEMA {
-            return Err(no_plan(format!("its schema is {}, not {SCHEMA}", file.schema)));
+            return Err(no_plan(format!("expected schema {SCHEMA}, found {}", file.schema)));
         }
         let (cluster, cluster_id) =
             file.cluster.map(|cluster| (cluster.name, cluster.id)).unwrap_or_default();
@@ -348,7 +351,7 @@ mod text {
 pub(crate) mod tests {
     use super::*;
     use crate::output::Envelope;
-    use proto::v1::change::Change as Wanted;
+    use proto::v1::change::Change as ChangeKind;
     use proto::v1::{LayoutRef, PlanLoss, PlanNode};
 
     /// Returns a plan that adds one node and removes a dead one.
@@ -370,7 +373,7 @@ pub(crate) mod tests {
         let plan = v1::Plan {
             digest: vec![0x9f; 16].into(),
             base: Some(LayoutRef { depth: 118, id: vec![1; 16].into() }),
-            changes: vec![v1::Change { change: Some(Wanted::DropKeyspace("logs".into())) }],
+            changes: vec![v1::Change { change: Some(ChangeKind::DropKeyspace("logs".into())) }],
             lines: vec!["+ n13 zone a".into(), "- n7 (dead)".into()],
             partition_bits_before: 7,
             partition_bits_after: 7,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of consecutive failures tolerated from a cluster that was reachable. Each failure
-/// has already tried every known node.
+/// Maximum number of consecutive failed polls to tolerate once the cluster has been reachable. Each
+/// failed poll has already tried every known node.
 const FAILURES_MAX: u32 = 5;
 
 /// The deadline, backoff and failure count of a polling loop.
@@ -19,8 +19,8 @@ pub(crate) struct Poller {
     deadline: Option<Instant>,
     pause: Duration,
     failures: u32,
-    /// Whether the cluster may not exist yet, in which case polling continues while it is
-    /// unavailable.
+    /// Whether the poller is waiting for a cluster to start. If so, polling continues until the
+    /// deadline even while the cluster is unavailable.
     awaits_startup: bool,
     /// The reason for the last failed poll, or empty if the last poll succeeded.
     last_error: String,
@@ -39,8 +39,8 @@ impl Poller {
         }
     }
 
-    /// Creates a poller for a cluster that may not exist yet. Unreachable and blank nodes are
-    /// tolerated until the deadline.
+    /// Creates a poller that waits for a cluster to start. Errors from unreachable or uninitialized
+    /// nodes are tolerated until the deadline.
     pub(crate) fn awaiting_startup(limit: Option<Duration>) -> Self {
         Self { awaits_startup: true, ..Self::new(limit) }
     }
@@ -61,10 +61,12 @@ impl Poller {
         true
     }
 
-    /// Returns the result of a poll, or `None` after a tolerated failure. An unreachable or slow
-    /// node causes a switch to another node, and the error is returned only after repeated
-    /// failures. When waiting for a cluster to appear, prints the cause, because an address may be
-    /// wrong.
+    /// Handles the result of one poll. Returns the value on success, or `None` after a transient
+    /// failure, in which case the connection switches to another node. Returns an error after a
+    /// permanent failure or too many consecutive transient failures.
+    ///
+    /// While waiting for a cluster to start, also prints the cause of each new failure, because the
+    /// address may be wrong.
     pub(crate) async fn tolerate<T>(
         &mut self,
         connection: &Connection,
@@ -98,8 +100,9 @@ impl Poller {
     }
 }
 
-/// Returns whether a failure may go away soon or on another node. A node may not have learned of an
-/// operation yet, and a removed node can no longer be queried.
+/// Returns whether a failed poll may succeed if it is retried, possibly on another node. Transient
+/// failures include an unknown operation, which the node may not have learned of yet, and a
+/// response from a node that has been removed from the cluster.
 fn is_transient(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
         || matches!(failure.code(), "OP_UNKNOWN" | "REMOVED")

@@ -1,4 +1,4 @@
-//! One replica's part in a request, for JSON and human-readable output.
+//! Formats one replica's response to a request, for JSON and human-readable output.
 
 use proto::v1::ReplicaAnswer;
 use proto::v1::replica_answer::Verdict;

@@ -8,7 +8,8 @@ use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Age below which the cached members are not refreshed. Membership rarely changes.
+/// Time for which cached member addresses are used without a refresh, in milliseconds. Membership
+/// rarely changes.
 const FRESH_MS: u64 = 60_000;
 
 /// The cached member addresses for one set of endpoints, and the ID of their cluster.
@@ -20,7 +21,8 @@ pub(crate) struct Seeds {
 }
 
 impl Seeds {
-    /// Extracts the member addresses from a cluster view. Returns `None` for a blank node.
+    /// Extracts the member addresses from a cluster view. Returns `None` if the node does not
+    /// belong to a cluster yet.
     pub(crate) fn from_view(view: &ClusterView) -> Option<Self> {
         let addresses: Vec<String> = view.nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
@@ -52,7 +54,8 @@ impl Seeds {
     }
 }
 
-/// Returns the cache file for a set of endpoints, regardless of their order.
+/// Returns the path of the cache file for a set of endpoints. The order of the endpoints does not
+/// affect the path.
 pub(crate) fn path(folder: &Path, endpoints: &[String]) -> PathBuf {
     let mut sorted = endpoints.to_vec();
     sorted.sort_unstable();

@@ -9,7 +9,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 
 const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 
-/// A decoded text stream, and whether it has the same length as its source.
+/// A text stream decoded to UTF-8, with a flag that indicates whether decoding preserves the
+/// source's length.
 pub(crate) struct DecodedText {
     pub(crate) reader: Box<dyn BufRead + Send>,
     pub(crate) has_source_length: bool,

@@ -5,7 +5,7 @@ use crate::error::Failure;
 use crate::keyspace::{keyspace_from_options, mode_from_name, mode_name};
 use proto::natural;
 use proto::profile::with_port;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     Change, Keyspace, LayoutView, Member, Mode, NewMember, RemoveNode, SetKeyspace, SetNode,
 };
@@ -19,8 +19,9 @@ const DEFAULT: &str = "default";
 /// The replication factor for a keyspace that does not specify one.
 const DEFAULT_N: u32 = 3;
 
-/// A declared topology. An omitted section leaves the cluster unchanged, and anything that a
-/// present section does not list is removed.
+/// The cluster topology declared in a topology file. If a section is omitted, that part of the
+/// cluster is left unchanged. If a section is present, any node or keyspace that it does not list
+/// is removed.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Topology {
@@ -52,7 +53,8 @@ struct DeclaredKeyspace {
     mode: Option<String>,
 }
 
-/// A difference from the declared topology, with the change that resolves it and its description.
+/// One difference between the cluster and the declared topology, with a description and the change
+/// that eliminates the difference.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Difference {
     pub change: Change,
@@ -60,7 +62,7 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
-    fn new(desired: Wanted, words: String) -> Self {
+    fn new(desired: ChangeKind, words: String) -> Self {
         Self { change: Change { change: Some(desired) }, description: words }
     }
 }
@@ -98,7 +100,7 @@ impl Topology {
             natural::sort_by_name(&mut gone, |member| &member.name);
             found.extend(gone.into_iter().map(|member| {
                 let remove = RemoveNode { node: member.name.clone(), dead: false };
-                Difference::new(Wanted::Remove(remove), format!("- node {}", member.name))
+                Difference::new(ChangeKind::Remove(remove), format!("- node {}", member.name))
             }));
         }
         if let Some(keyspaces) = &self.keyspaces {
@@ -107,12 +109,12 @@ impl Topology {
             let names = layout.keyspaces.iter().map(|keyspace| &keyspace.name);
             let gone = names.filter(|name| *name != DEFAULT && !listed(name));
             found.extend(gone.map(|name| {
-                Difference::new(Wanted::DropKeyspace(name.clone()), format!("- keyspace {name}"))
+                Difference::new(ChangeKind::DropKeyspace(name.clone()), format!("- keyspace {name}"))
             }));
         }
         if let Some(spread) = self.spread.filter(|spread| *spread != layout.spread) {
             let words = format!("~ spread {} -> {spread}", layout.spread);
-            found.push(Difference::new(Wanted::Spread(spread), words));
+            found.push(Difference::new(ChangeKind::Spread(spread), words));
         }
         found
     }
@@ -128,7 +130,7 @@ impl DeclaredNode {
             let shown = if zone.is_empty() { DEFAULT } else { &zone };
             let words = format!("+ node {name} {address} zone {shown} weight {}", weight.max(1));
             return Some(Difference::new(
-                Wanted::Add(NewMember { name, address, zone, weight }),
+                ChangeKind::Add(NewMember { name, address, zone, weight }),
                 words,
             ));
         };
@@ -143,7 +145,7 @@ impl DeclaredNode {
         words += &describe_change("zone", &member.zone, set.zone.as_ref());
         words += &describe_change("weight", &member.weight, set.weight.as_ref());
         let same = set == SetNode { node: name, ..Default::default() };
-        (!same).then(|| Difference::new(Wanted::Set(set), words))
+        (!same).then(|| Difference::new(ChangeKind::Set(set), words))
     }
 }
 
@@ -167,7 +169,7 @@ impl DeclaredKeyspace {
             let created = keyspace_from_options(&name, &policy, DEFAULT_N);
             let (n, r, w, mode) = (created.n, created.r, created.w, mode_name(created.mode()));
             let words = format!("+ keyspace {name} N={n} R={r} W={w} {mode}");
-            return Some(Difference::new(Wanted::CreateKeyspace(created), words));
+            return Some(Difference::new(ChangeKind::CreateKeyspace(created), words));
         };
         let set = SetKeyspace {
             name: name.clone(),
@@ -183,7 +185,7 @@ impl DeclaredKeyspace {
         let mode = set.mode.map(|_| mode_name(set.mode()));
         words += &describe_change("mode", &mode_name(is.mode()), mode.as_ref());
         let same = set == SetKeyspace { name, ..Default::default() };
-        (!same).then(|| Difference::new(Wanted::SetKeyspace(set), words))
+        (!same).then(|| Difference::new(ChangeKind::SetKeyspace(set), words))
     }
 }
 
@@ -273,7 +275,7 @@ mod tests {
         let found = Topology::parse(other).unwrap().differences(&layout());
         let set =
             SetNode { node: "n1".into(), weight: Some(2), zone: Some("c".into()), address: None };
-        assert_eq!(found[0].change.change, Some(Wanted::Set(set)));
+        assert_eq!(found[0].change.change, Some(ChangeKind::Set(set)));
         let none: &[Difference] = &[];
         assert_ne!(found, none);
     }

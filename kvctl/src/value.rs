@@ -18,11 +18,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use tokio::io::AsyncReadExt;
 
-/// Maximum value size that leaves room for the rest of the message. The server enforces the
-/// keyspace's own limit.
+/// Maximum size of a value that kvctl can send, which leaves room for the other fields of the
+/// request. The keyspace's own limit is enforced by the server.
 pub(crate) const SENDABLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64 * 1024;
 
-/// Reads the value of a put from its single source.
+/// Reads the value for a put from the argument, a file, an encoded flag or stdin. Fails if more
+/// than one source was specified.
 pub(crate) async fn read_put_value(put: &mut Put) -> Result<Bytes, Failure> {
     let literal = put.value.take();
     let flags = put.value_file.is_some() || put.value_b64.is_some() || put.value_hex.is_some();
@@ -40,7 +41,7 @@ pub(crate) async fn read_put_value(put: &mut Put) -> Result<Bytes, Failure> {
     Ok(value)
 }
 
-/// Rejects a value that is too large for any message.
+/// Rejects a value that is too large to fit in a request.
 pub(crate) fn check_size(length: usize) -> Result<(), Failure> {
     if length <= SENDABLE_BYTES_MAX {
         return Ok(());
@@ -148,9 +149,9 @@ async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-/// Returns the reason why stdin cannot be the intended value: it is a terminal, the null device, or
-/// a file that another process is reading. A pipe is always accepted, because its purpose cannot be
-/// determined.
+/// Returns the reason that stdin should not be used as the value, or `None` if it is usable. Stdin
+/// is rejected if it is a terminal, the null device, or a partially read file. A pipe is always
+/// accepted, because kvctl cannot tell what it was intended for.
 fn stdin_rejection_reason() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");

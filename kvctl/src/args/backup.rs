@@ -76,7 +76,7 @@ pub(crate) struct BackupSelector {
     pub force: Option<BackupCheck>,
 }
 
-/// A check that `--force` can override.
+/// A backup validity check that `--force` can override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BackupCheck {
     /// Part of the data could not be read when the backup was created

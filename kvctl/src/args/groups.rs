@@ -17,14 +17,16 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
 ];
 
-/// Width of the command list on a narrow terminal, below which the terminal wraps the lines.
+/// Minimum width of the command list, in columns. On a narrower terminal, the terminal wraps the
+/// lines itself.
 const MIN_WIDTH: usize = 40;
 
-/// Width of the command list on a wide terminal, and in a pipe or file.
+/// Maximum width of the command list, in columns. This width is also used when stdout is not a
+/// terminal.
 const MAX_WIDTH: usize = 80;
 
-/// Parses the process's arguments. If they ask for the top-level help, the error contains the
-/// grouped command list.
+/// Parses the process's command-line arguments. If the user requested the top-level help, the
+/// returned error contains the grouped command list.
 pub(crate) fn parse_process_args() -> Result<Cli, clap::Error> {
     let mut root = root_command();
     let mut matches = root.try_get_matches_from_mut(std::env::args_os())?;
@@ -37,8 +39,8 @@ pub(crate) fn root_command() -> Command {
     with_grouped_help(Cli::command(), columns.unwrap_or(MAX_WIDTH).clamp(MIN_WIDTH, MAX_WIDTH))
 }
 
-/// Replaces the help template of `root`. The subcommands stay visible, so man pages and shell
-/// completions still include them.
+/// Replaces the help template of `root` with one that groups the subcommands by topic. The
+/// subcommands are not hidden, so man pages and shell completions still include them.
 fn with_grouped_help(root: Command, width: usize) -> Command {
     let style = *root.get_styles().get_header();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");

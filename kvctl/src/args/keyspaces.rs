@@ -85,7 +85,7 @@ pub(crate) enum ConflictsArg {
     Newest,
 }
 
-/// A keyspace's mode.
+/// The consistency mode of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ModeArg {
     /// Count fallback nodes toward W when primary replicas are unavailable

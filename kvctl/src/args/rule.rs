@@ -35,7 +35,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// Parses a rule.
+/// Parses one rule passed to `check --require`, such as `healthy` or `lag<10s`.
 pub(crate) fn parse_rule(text: &str) -> Result<Rule, String> {
     let text = text.trim();
     let unknown = || format!("unknown rule; valid rules are {RULES}");

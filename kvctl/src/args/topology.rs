@@ -432,7 +432,7 @@ fn parse_op_id(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     match text {
         text if (1..=64).contains(&text.len()) && text.chars().all(allowed) => Ok(text.to_owned()),
-        _ => Err("must be 1 to 64 characters from A-Z a-z 0-9 . _ -".to_owned()),
+        _ => Err("expected 1 to 64 characters from A-Z a-z 0-9 . _ -".to_owned()),
     }
 }
 

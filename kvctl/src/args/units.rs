@@ -3,11 +3,12 @@
 use proto::duration;
 use std::time::Duration;
 
-/// Parses a duration from 1 ms to 49 days. Requests carry timeouts as 32-bit milliseconds.
+/// Parses a duration between 1 ms and 49 days. The upper limit exists because requests encode
+/// timeouts as a 32-bit number of milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let ms = duration::parse_ms(text).ok_or("must be a duration such as 500ms, 10s or 1h30m")?;
+    let ms = duration::parse_ms(text).ok_or("expected a duration such as 500ms, 10s or 1h30m")?;
     if !(1..=u64::from(u32::MAX)).contains(&ms) {
-        return Err("must be between 1ms and 49 days".to_owned());
+        return Err("expected a duration between 1ms and 49 days".to_owned());
     }
     Ok(Duration::from_millis(ms))
 }
@@ -31,7 +32,7 @@ pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
     ratio
         .ok()
         .filter(|ratio| (0.0..=1.0).contains(ratio))
-        .ok_or_else(|| "must be a fraction such as 5% or 0.05".to_owned())
+        .ok_or_else(|| "expected a percentage or a fraction, such as 5% or 0.05".to_owned())
 }
 
 /// Parses a byte count with a unit, such as `100B` or `4KiB`.
@@ -46,14 +47,14 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "KiB" => 1 << 10,
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
-        _ => return Err("must be a number of bytes with a unit".to_owned()),
+        _ => return Err("expected a size with a unit".to_owned()),
     };
     number
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(factor))
         .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| "must be a positive 64-bit number of bytes".to_owned())
+        .ok_or_else(|| "expected a positive size that fits in 64 bits".to_owned())
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! `completions`: prints a shell script that calls kvctl for completions, and serves those calls.
-//! Node, keyspace and operation names are fetched from the cluster, and are omitted if that takes
-//! too long.
+//! `completions`: prints a shell completion script and handles the completion requests that the
+//! script sends back to kvctl.
+//!
+//! Node, keyspace and operation names are fetched from the cluster. They are omitted if the lookup
+//! times out.
 
 use crate::args::{Cli, GlobalArgs};
 use crate::config::Settings;
@@ -19,7 +21,8 @@ use std::time::Duration;
 /// Environment variable that the completion script sets to the shell's name.
 const COMPLETE_ENV_VAR: &str = "KVCTL_COMPLETE";
 
-/// Timeout for fetching names, short enough not to interrupt typing.
+/// Timeout for fetching completion candidates from the cluster. It is short so that completion does
+/// not delay typing.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Prints the completion script.
@@ -36,7 +39,8 @@ pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-/// Prints completions if kvctl was invoked by the completion script. Returns whether it was.
+/// Prints completions if kvctl was invoked by the completion script. Returns `true` if the
+/// invocation was a completion request.
 pub(crate) fn complete_if_requested() -> bool {
     let request =
         CompleteEnv::with_factory(|| with_name_completion(Cli::command())).var(COMPLETE_ENV_VAR);
@@ -96,7 +100,8 @@ fn profiles() -> Vec<String> {
     read().unwrap_or_default()
 }
 
-/// Extracts names from the cluster that the partial command line points to.
+/// Fetches the cluster view, using the connection flags on the partial command line, and extracts
+/// names from it. Returns an empty list on any error.
 fn fetch_names(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     let view = || {
         let words: Vec<String> =

@@ -104,8 +104,9 @@ fn with_supported_format(supported: &[Format], settings: Settings) -> Settings {
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }
 }
 
-/// Caps the per-request timeout for commands that wait. Their `--timeout` limits the total wait,
-/// and without the cap one hung node could use all of it.
+/// Caps the per-request timeout for commands that wait for a condition. For these commands
+/// `--timeout` limits the total wait, so without the cap a single unresponsive node could consume
+/// the entire timeout.
 fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,
@@ -119,7 +120,8 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     }
 }
 
-/// Boxes each command, so that all of them are not inlined into one huge state machine.
+/// Returns the future that runs `command`. Each command's future is boxed so that they are not all
+/// inlined into one huge state machine.
 fn dispatch<'a>(
     settings: &'a Settings,
     connection: &'a Connection,

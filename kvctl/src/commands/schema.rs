@@ -54,8 +54,8 @@ struct SchemaEntry {
     commands: Vec<&'static str>,
 }
 
-/// Prints the schema for a command or for a document's `schema` name. Lists all schemas if no name
-/// is given.
+/// Prints the JSON Schema selected by `name`, which is either a command name or the `schema` field
+/// of a JSON document. Lists all schemas if `name` is empty.
 pub(crate) fn run(settings: &Settings, name: &[String]) -> Result<Exit, Failure> {
     if name.is_empty() {
         return list(settings);
@@ -82,8 +82,8 @@ fn normalize_name(name: &str) -> String {
     name.strip_suffix("/v1").unwrap_or(name).replace(['.', '_', '-'], " ")
 }
 
-/// Builds one schema that matches any of these documents. Subschemas are inlined, so that each part
-/// can be read on its own.
+/// Builds a single schema that matches any of `documents`. Subschemas are inlined so that each
+/// alternative is self-contained.
 fn combined_schema(documents: &[Document]) -> Schema {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let mut generator = settings.with(|it| it.inline_subschemas = true).into_generator();

@@ -1,4 +1,5 @@
-//! Prints results on stdout as a table, JSON, JSON Lines, TSV or names, and notes on stderr.
+//! Output formatting. Results are printed to stdout as a table, JSON, JSON Lines, TSV or a list of
+//! names, and informational messages are printed to stderr.
 
 pub(crate) mod progress;
 pub(crate) mod screen;
@@ -87,8 +88,8 @@ impl<T: Serialize> CommandResult<'_, T> {
     }
 }
 
-/// A value with its type erased, so that the JSON serializers are compiled once rather than for the
-/// result type of every command.
+/// A type-erased serializable value. Type erasure lets the JSON serializers be compiled once
+/// instead of once for each command's result type.
 type Erased<'a> = &'a dyn erased_serde::Serialize;
 
 impl<T: Serialize> Envelope<T> {
@@ -127,7 +128,7 @@ fn render(
 }
 
 /// Wraps lines at word boundaries to fit the terminal. Indented lines are left unchanged because
-/// they are diagrams or commands to copy.
+/// they contain diagrams or commands that the user may copy.
 fn wrap_heading(text: &str, columns: usize) -> String {
     let stays = |line: &str| line.starts_with(' ') || screen::width(line) <= columns;
     let line = |line: &str| match stays(line) {
@@ -143,8 +144,8 @@ pub(crate) fn json_pretty(value: Erased<'_>) -> Result<String, Failure> {
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// Serializes a value as one line of JSON. This is generic because `dump` calls it for every
-/// record.
+/// Serializes a value as one line of JSON. This function is generic rather than type-erased because
+/// `dump` calls it for every record.
 pub(crate) fn json_line(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
@@ -176,7 +177,8 @@ pub(crate) fn note(settings: &Settings, text: &str) {
     }
 }
 
-/// Returns whether errors should be JSON, for errors that occur before the arguments are parsed.
+/// Returns whether JSON output was requested, by scanning the raw arguments and environment. This
+/// determines the format of errors that occur before argument parsing succeeds.
 pub(crate) fn is_json_requested() -> bool {
     let args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
@@ -194,7 +196,8 @@ fn args_request_json(args: &[String], env: Option<&str>) -> bool {
     flag.or(env).is_some_and(json)
 }
 
-/// Serializes a list as one line per element, and any other result as its envelope on one line.
+/// Serializes a result as JSON Lines. A list produces one line per element, and any other result
+/// produces a single line containing the whole envelope.
 fn json_lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
     let data = serde_json::to_value(envelope.data)
         .map_err(|error| Failure::internal(error.to_string()))?;

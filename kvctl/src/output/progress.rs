@@ -1,4 +1,5 @@
-//! Progress of a bulk command: a bar on a terminal, timestamped lines otherwise.
+//! Displays the progress of a bulk command, as a progress bar on a terminal and as timestamped
+//! lines otherwise.
 
 use crate::config::Settings;
 use crate::time::{now_ms, time_of_day};
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum interval between progress lines.
 const LINE_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Progress, in percent, after which a line is printed early.
+/// Increase in progress, in percentage points, that triggers a progress line before the maximum
+/// interval has elapsed.
 const LINE_PERCENT_STEP: u64 = 5;
 const LINE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -18,7 +20,7 @@ const LINE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub keys: u64,
-    /// Number of keys, included in `keys`, that already had the right values.
+    /// Number of keys that already had the desired values. These keys are also counted in `keys`.
     pub unchanged: u64,
     pub skipped: u64,
     pub failed: u64,
@@ -37,14 +39,14 @@ pub(crate) struct Progress {
     throttle: LineThrottle,
 }
 
-/// A rate limiter for progress lines, which shows regular progress without flooding the output.
+/// A rate limiter for progress lines, which keeps them from flooding the output.
 pub(crate) struct LineThrottle {
     last_line: Instant,
     last_percent: u64,
 }
 
 impl LineThrottle {
-    /// Creates a throttle that starts now at 0%.
+    /// Creates a throttle with the current time and 0% progress as its baseline.
     pub(crate) fn new() -> Self {
         Self { last_line: Instant::now(), last_percent: 0 }
     }

@@ -11,8 +11,9 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// Returns the output that replaces the previous text with `text`. Lines that do not fit the
-    /// terminal are omitted, because scrolling would duplicate them on every redraw.
+    /// Returns the terminal output that erases the previously drawn text and draws `text` in its
+    /// place. Lines that do not fit on the screen are omitted, because scrolling would duplicate
+    /// them on every redraw.
     pub(crate) fn draw(&mut self, text: &str, columns: usize, height: usize) -> String {
         let mut sent = String::new();
         if self.rows > 0 {

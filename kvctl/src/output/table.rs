@@ -8,13 +8,15 @@ use unicode_width::UnicodeWidthStr;
 /// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// Minimum width to which a column is wrapped before another column is dropped.
+/// Preferred minimum width of a wrapped column. If the table does not fit with columns wrapped to
+/// this width, optional columns are dropped.
 const WRAP_WIDTH: usize = 32;
 
-/// Minimum width to which a column is wrapped once no more columns can be dropped.
+/// Absolute minimum width of a wrapped column, used when all optional columns have already been
+/// dropped.
 const WRAP_WIDTH_MIN: usize = 8;
 
-/// A table with a header row. Wide columns are omitted from the default format.
+/// A table with a header row. Columns marked as wide are omitted from the default output format.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     columns: Vec<Column>,
@@ -40,7 +42,7 @@ pub(crate) struct Cell {
     tone: Tone,
 }
 
-/// The colour of a cell. The cell's text must convey the same meaning without it.
+/// The colour of a cell. The cell's text must convey the same meaning when colour is disabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Tone {
     #[default]
@@ -66,8 +68,8 @@ impl Cell {
         Self { text: crate::printable::printable(&text.into()), tsv_text: None, tone }
     }
 
-    /// Sets the cell's text in TSV output. Scripts depend on that text, so it stays fixed when the
-    /// displayed text is reworded.
+    /// Overrides the cell's text in TSV output. Scripts depend on the TSV text, so it must not
+    /// change when the displayed text is reworded.
     pub(crate) fn with_tsv_text(self, text: &str) -> Self {
         Self { tsv_text: Some(crate::printable::printable(text)), ..self }
     }
@@ -104,7 +106,8 @@ impl<T: Into<String>> From<T> for Cell {
 }
 
 impl Table {
-    /// Creates an empty table. A title that starts with `+` marks a wide column.
+    /// Creates an empty table with the given column titles. A title that starts with `+` marks a
+    /// wide column, which the default output format omits.
     pub(crate) fn new(titles: &[&'static str]) -> Self {
         let columns = titles.iter().map(|title| match title.strip_prefix('+') {
             Some(title) => Column { title: title.into(), tsv_name: None, wide: true },
@@ -118,8 +121,8 @@ impl Table {
         Self { optional_columns: spare, ..self }
     }
 
-    /// Sets the name that the column titled `title` has in TSV output. Scripts depend on that name,
-    /// so it stays fixed when the title is reworded.
+    /// Overrides the TSV name of the column titled `title`. Scripts depend on the TSV name, so it
+    /// must not change when the title is reworded.
     pub(crate) fn with_tsv_name(mut self, title: &str, name: &'static str) -> Self {
         let column = self.columns.iter_mut().find(|column| column.title == title);
         column.expect("the table must have a column with this title").tsv_name = Some(name);
@@ -223,8 +226,8 @@ impl Table {
         text
     }
 
-    /// Renders all columns as tab-separated values. Titles are lowercased, and their parenthesized
-    /// parts are removed because they can vary.
+    /// Renders all columns as tab-separated values. Titles are lowercased, and any parenthesized
+    /// suffix is removed because its content can vary between runs.
     pub(crate) fn tsv(&self) -> String {
         let titles: Vec<String> = self
             .columns

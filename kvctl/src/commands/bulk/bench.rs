@@ -147,8 +147,8 @@ async fn measure(
     Ok(BenchResults { counts, unsent: schedule.unsent(), servers, client_cpu: here, verified })
 }
 
-/// Reads every key once more. A key with an unexpected value is rechecked, because a write may
-/// still be propagating.
+/// Verifies all keys by reading each one after the run. A key with an unexpected value is read
+/// again, because a write may still be propagating.
 async fn verify(
     settings: &Settings,
     run: &Arc<BenchRun>,
@@ -177,7 +177,7 @@ async fn delete(settings: &Settings, run: &Arc<BenchRun>, clients: usize) -> Res
     run_on_all_keys(settings, clients, KeyTask::Delete, run.ledger.allocated()).await.map(drop)
 }
 
-/// Uses all clients to run `chore` on every key.
+/// Runs `task` on every key, dividing the keys among the clients.
 async fn run_on_all_keys(
     settings: &Settings,
     clients: Vec<Client>,
@@ -203,7 +203,7 @@ async fn run_on_all_keys(
         .map_or(Ok(clients), |failure| Err(failure.state(format!("{phase} the keys was aborted"))))
 }
 
-/// Waits for `work` and periodically shows progress.
+/// Awaits `work`, calling `show` periodically to update the progress display.
 async fn with_progress<T>(
     settings: &Settings,
     phase: &'static str,

@@ -15,7 +15,8 @@ use proto::v1::ScanItem;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One value in the format that `load` reads. Siblings are lines with the same key and context.
+/// One value in a dump, in the format that `load` reads. Siblings appear as separate lines with the
+/// same key and context.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Line {
     key_b64: String,
@@ -31,7 +32,8 @@ struct Dumper<'a> {
     args: &'a Dump,
     prefix: Bytes,
     tally: Tally,
-    /// Number of expiring values that were written as files, which cannot record an expiry.
+    /// Number of values with a TTL that were written as files. Their expiry is lost, because a file
+    /// cannot record it.
     expiring_files: u64,
 }
 
@@ -85,8 +87,8 @@ impl Dumper<'_> {
         }
     }
 
-    /// Writes a page of keys. Reports failed keys and continues, because a partial dump is better
-    /// than none.
+    /// Writes one page of keys to the output. If a key fails, the error is printed and the dump
+    /// continues, because a partial dump is better than none.
     fn emit(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
         let mut text = String::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
@@ -175,7 +177,8 @@ impl Dumper<'_> {
     }
 }
 
-/// Formats a line like `sha256sum`, so that two dumps can be compared with `diff`.
+/// Formats a value's hash and key in the output format of `sha256sum`, so that two dumps can be
+/// compared with `diff`.
 fn hash_line(key: &[u8], bytes: &[u8]) -> String {
     format!("{}  {}\n", value::sha256(bytes), key::show(key))
 }

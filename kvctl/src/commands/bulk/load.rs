@@ -39,7 +39,8 @@ pub(crate) use expiry::Expiry;
 pub(crate) use item::{Item, SourcePosition, Value, Values};
 pub(crate) use source::{Items, Source};
 
-/// Memory budget for values, in KiB. Reading pauses when it is exhausted.
+/// Memory budget for values that have been read but not yet stored, in KiB. Reading pauses while
+/// the budget is exhausted.
 const BUDGET_KIB: u32 = 256 * 1024;
 
 /// Maximum number of items read ahead of the loader.
@@ -48,11 +49,11 @@ const READ_AHEAD_MAX: usize = 1024;
 /// Maximum number of concurrent unbatched requests.
 const UNBATCHED_MAX: usize = 64;
 
-/// Maximum number of items waiting for an earlier line with the same key. Reading pauses at this
-/// limit.
+/// Maximum number of items that may be queued behind an earlier item with the same key. Reading
+/// pauses at this limit.
 const WAITING_MAX: usize = 1024;
 
-/// Maximum number of attempts for a key that other clients write concurrently.
+/// Maximum number of attempts to store a key that other clients are writing concurrently.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Maximum number of unknown field names that a load warns about.
@@ -91,9 +92,11 @@ struct KeyResult {
 enum KeyOutcome {
     /// The key was written. Contains the total size of its values.
     Stored(u64),
-    /// The key was written, but no replica could be read, so earlier values may return as siblings.
+    /// The key was written without being read first, because no replica was readable. Earlier
+    /// values may reappear as siblings.
     StoredBlind(u64),
-    /// The key already had these values. Contains their total size.
+    /// The key already had the source's values and was not written. Contains the total size of the
+    /// values.
     Unchanged(u64),
     Skipped,
     /// All of the key's values in the source have expired.
@@ -110,11 +113,11 @@ struct Loader<'a> {
     unbatched_permits: Semaphore,
 }
 
-/// The evidence required before the put of an already stored value can be skipped.
+/// The read quorum that must confirm a value as already stored before its put can be skipped.
 struct SkipQuorum {
     /// Number of replicas to read.
     r: u32,
-    /// Number of those replicas that must hold all of the key's values.
+    /// Minimum number of replicas that must hold all of the key's values.
     w: u32,
 }
 
@@ -150,8 +153,9 @@ pub(crate) struct LoadOptions {
 }
 
 impl LoadOptions {
-    /// Rejects quorum options that the keyspace cannot honour. The cluster checks only the keys
-    /// that are written, and a restore must fail before it changes its first keyspace.
+    /// Rejects quorum options that are invalid for the keyspace. This is checked up front because
+    /// the cluster validates the options only when a key is written, and a restore must fail before
+    /// it modifies any keyspace.
     pub(crate) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
         let w_max = keyspace.n;
@@ -172,7 +176,7 @@ impl LoadOptions {
     }
 }
 
-/// Stores all items from a source.
+/// Writes all items from a source to the cluster and returns the exit code.
 pub(crate) async fn store(
     settings: &Settings,
     connection: &Connection,
@@ -201,7 +205,8 @@ pub(crate) async fn store(
     }
 }
 
-/// Reads a source on a separate thread, as far ahead as the memory budget allows.
+/// Spawns a thread that reads the source ahead of the loader, limited by the memory budget. Returns
+/// the channel on which the items arrive.
 fn read_ahead(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
     let (to, from) = mpsc::channel(READ_AHEAD_MAX);
     let runtime = tokio::runtime::Handle::current();
@@ -276,8 +281,8 @@ impl Loader<'_> {
         self.finish(&totals, stopped, &progress)
     }
 
-    /// Warns once about each unknown field. Such fields are accepted, but a misspelled `ttl` must
-    /// not go unnoticed.
+    /// Prints one warning for each distinct unknown JSON field. Unknown fields are not an error,
+    /// but the user needs to notice a misspelling of a field such as `ttl`.
     fn warn_about_unknown_fields(
         &self,
         item: &Item,
@@ -363,7 +368,8 @@ impl Loader<'_> {
         KeyResult { key, place, source_bytes, is_capped, outcome }
     }
 
-    /// Stores these values under a key. If `is_all` is set, the key ends up with no other values.
+    /// Stores `values` under `key`. If `is_complete` is set, `values` is the key's complete set of
+    /// values in the source.
     async fn store(
         &self,
         key: &Bytes,
@@ -446,8 +452,9 @@ impl Loader<'_> {
             .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
 
-    /// Returns whether a key that cannot be read may be written anyway. The write must be sloppy,
-    /// and must not displace a value that `--on-conflict` protects.
+    /// Returns whether a key may be written even though it could not be read. This requires a
+    /// sloppy quorum and an `--on-conflict` policy under which the write cannot overwrite a value
+    /// that must be kept.
     fn may_write_blind(&self) -> bool {
         let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
         let is_allowed = match self.options.on_conflict {
@@ -458,7 +465,8 @@ impl Loader<'_> {
         is_allowed && strict_override(&self.options.quorum).map_or(is_sloppy, |strict| !strict)
     }
 
-    /// Reads a key. Also returns whether its values are on as many replicas as a put would require.
+    /// Reads a key's current values. Also returns whether the values are stored on at least W
+    /// replicas.
     async fn read_current(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let (reply, proven) = self.read(key).await?;
         // A linearizable read only returns what a majority holds, but does not list the replicas.
@@ -525,13 +533,14 @@ impl Loader<'_> {
     }
 }
 
-/// Returns whether the error means that the key cannot take another sibling.
+/// Returns whether the error means that the key has reached its limit on sibling count or total
+/// size.
 fn is_full(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
 }
 
 fn counter_inflation_error(key: &[u8]) -> Failure {
-    let what = format!("{} may be a counter, and loading it would change its sum", key::show(key));
+    let what = format!("cannot load {}: the key may be a counter, and loading would change its total", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("the load has to keep the current integer, and the next increment would sum both")
         .state("the key was not changed")
@@ -542,7 +551,7 @@ fn counter_inflation_error(key: &[u8]) -> Failure {
 }
 
 fn not_replaced_error(key: &[u8]) -> Failure {
-    let what = format!("{} has other values, which were not replaced", key::show(key));
+    let what = format!("failed to replace all existing values of {}", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("an adjacent line is unreadable and may contain one of those values")
         .state("the loaded value is one of the key's siblings")
@@ -597,8 +606,8 @@ impl LoadTotals {
     }
 }
 
-/// Per-key queues that let different keys load concurrently while items with the same key stay in
-/// source order.
+/// Per-key queues that allow different keys to load concurrently while items with the same key are
+/// loaded in source order.
 struct KeyQueues<T> {
     /// The items queued behind each key in flight.
     queues: HashMap<Bytes, VecDeque<T>>,
@@ -612,7 +621,8 @@ impl<T> Default for KeyQueues<T> {
 }
 
 impl<T> KeyQueues<T> {
-    /// Returns the item if it can start immediately, and otherwise queues it.
+    /// Returns the item if no other item with the same key is in flight. Otherwise queues the item
+    /// and returns `None`.
     fn enter(&mut self, key: Bytes, item: T) -> Option<T> {
         if let Some(after) = self.queues.get_mut(&key) {
             after.push_back(item);

@@ -81,8 +81,8 @@ fn safe_relative_path(below: &[u8]) -> Result<&Path, Failure> {
     Ok(path)
 }
 
-/// Creates the parent directories one by one, rejecting symbolic links because they could escape
-/// the tree.
+/// Creates the parent directories of a file, one level at a time. Symbolic links are rejected
+/// because they could point outside the tree.
 fn create_parent_dirs(folder: &Path, relative: &Path) -> Result<(), Failure> {
     let mut path = folder.to_owned();
     fs::create_dir_all(&path).map_err(|error| Failure::file(&path, &error))?;

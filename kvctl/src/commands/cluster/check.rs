@@ -41,8 +41,8 @@ struct CheckInputs {
     margins: Vec<Margin>,
 }
 
-/// The number of live replicas beyond R and W in a keyspace's worst partition. If it is negative,
-/// some requests fail.
+/// A keyspace's availability margin: the number of live replicas in its worst partition, minus the
+/// larger of R and W. A negative margin means that some requests fail.
 struct Margin {
     keyspace: String,
     partition: usize,
@@ -93,8 +93,9 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
     Ok(CheckInputs { view, safety, margins })
 }
 
-/// Returns the margin of each keyspace. Older kvd versions do not report margins, and report live
-/// replica counts only for keyspace "default", so other keyspaces require querying every member.
+/// Returns the availability margin of each keyspace. Older kvd versions do not report margins, and
+/// they report live replica counts only for the `default` keyspace. With those versions, the
+/// margins of other keyspaces require querying every member.
 async fn margins(connection: &Connection, view: &ClusterView) -> Result<Vec<Margin>, Failure> {
     let mut margins = Vec::new();
     for seen in &view.keyspaces {
@@ -212,7 +213,8 @@ fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
     (*spare >= i64::from(required), reason)
 }
 
-/// Evaluates a per-node rule. If it fails, the reason lists each failing node and its problem.
+/// Evaluates a rule for every node and returns whether it holds, with a reason. On failure, the
+/// reason lists each violating node and its problem.
 fn check_each_node(
     view: &ClusterView,
     lacking: impl Fn(&NodeView) -> Option<String>,
@@ -229,8 +231,8 @@ fn check_each_node(
     }
 }
 
-/// Describes a node's lag if it reaches `limit`. Unknown lag also fails, because the node may be
-/// missing any write.
+/// Returns a description of the violation if the node's replication lag is at least `limit`.
+/// Unknown lag is also a violation, because the node could be missing any write.
 fn lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);

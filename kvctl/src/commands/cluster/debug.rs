@@ -18,7 +18,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Commands that are run once, because any node reports for the whole cluster.
+/// Commands that are run only once, because any node can answer them for the whole cluster.
 const CLUSTER_COMMANDS: [&str; 16] = [
     "version",
     "nodes list",
@@ -93,8 +93,8 @@ pub(crate) async fn bundle(settings: &Settings, connection: &Connection) -> Resu
     Ok(Exit::Ok)
 }
 
-/// Runs a kvctl command as a subprocess and captures its output. A failure is recorded and does not
-/// stop the bundle.
+/// Runs a kvctl command as a subprocess and captures its output. If the command fails, the failure
+/// is recorded in the result, so that collection can continue.
 async fn run_command(
     settings: &Settings,
     command: &'static str,

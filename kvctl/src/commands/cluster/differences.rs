@@ -1,4 +1,5 @@
-//! Describes the changes between two cluster views, ignoring ages that merely increase.
+//! Describes the changes between two cluster views. Elapsed times that have only increased are not
+//! reported as changes.
 
 use super::nodes::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
@@ -76,7 +77,8 @@ pub(crate) fn format_verdict(verdict: &Verdict) -> String {
     format!("{level}  {}{impact}{}", verdict.headline, verdict.impact)
 }
 
-/// Pairs old and new items by name, in the order of the new items, followed by the removed items.
+/// Matches old and new items by name. The pairs are returned in the order of the new items,
+/// followed by the items that were removed.
 fn pair_by_name<'a, T>(
     before: &'a [T],
     now: &'a [T],

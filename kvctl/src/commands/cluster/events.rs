@@ -21,8 +21,8 @@ use std::time::Duration;
 /// Polling interval for `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time difference, including clock skew, at which the same event from different nodes is
-/// merged.
+/// Time window within which identical events from different nodes are merged into one. The window
+/// allows for clock skew.
 const MERGE_WINDOW_MS: u64 = 10_000;
 
 /// An event and the nodes that observed it.
@@ -97,8 +97,9 @@ struct EventCursor {
 }
 
 impl EventCursor {
-    /// Returns the events not yet printed, each with its node. Compares timestamps first, because a
-    /// restarted node numbers its events from 1 again.
+    /// Returns the events that have not been printed yet, each with the name of its node, and
+    /// advances the cursor. Events are compared by timestamp first, because sequence numbers
+    /// restart at 1 when a node restarts.
     fn take_new(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
         let mut new_events = Vec::new();
         for node in reply.nodes {
@@ -113,7 +114,7 @@ impl EventCursor {
         new_events
     }
 
-    /// Returns the earliest time from which unprinted events may exist.
+    /// Returns the timestamp from which the next poll must request events so that none are missed.
     fn since_ms(&self) -> u64 {
         let reported = self.by_node.values().map(|(at_ms, _)| *at_ms);
         // Every event is new for a node that has not reported any yet.

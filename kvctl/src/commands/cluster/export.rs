@@ -19,8 +19,8 @@ use serde::Serialize;
 pub(crate) struct Layout {
     layout: String,
     parents: Vec<String>,
-    /// Base-2 logarithm of the partition count. A key's partition is this many leading bits of its
-    /// MD5 hash.
+    /// Base-2 logarithm of the partition count. The first `partition_bits` bits of a key's MD5 hash
+    /// determine its partition.
     partition_bits: u32,
     /// Number of zones that the replicas of a partition must span.
     spread: u32,
@@ -39,7 +39,7 @@ struct Node {
     weight: u32,
 }
 
-/// The partition assignments for all keyspaces with this N.
+/// The partition assignments shared by all keyspaces that have the same replication factor N.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Table {
     n: u32,

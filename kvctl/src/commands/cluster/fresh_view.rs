@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Fetches a view after probing every node. Unresponsive nodes have `silent` set.
+/// Fetches a cluster view after probing every node. The `silent` field is set for each node that
+/// did not respond.
 pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
     let mut view = connection.probed_view().await?;
     if view.asked {
@@ -31,14 +32,14 @@ pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure
     Ok(view)
 }
 
-/// Returns whether a node that is considered up has not reported since `since_ms`. The connected
-/// node is never late, because it has just responded.
+/// Returns whether a node is considered up but has not reported its status since `since_ms`. This
+/// is never true of the connected node, which has just responded.
 fn is_late(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
     node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
 }
 
-/// Describes the nodes that are considered up but are unresponsive or stopping. Decisions based on
-/// which nodes are up would be wrong for these nodes.
+/// Describes the nodes that are marked as up but are unresponsive or shutting down, or returns
+/// `None` if there are none. A safety decision that counted such a node as up would be wrong.
 pub(crate) fn unreliable_nodes(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let reasons =
@@ -47,7 +48,8 @@ pub(crate) fn unreliable_nodes(view: &ClusterView) -> Option<String> {
     (!reasons.is_empty()).then(|| reasons.join(", "))
 }
 
-/// Returns `is not responding: <reason>` or `is stopping`, if either applies to the node.
+/// Returns a description of why the node is unreliable, either `is not responding: <reason>` or `is
+/// stopping`. Returns `None` if neither applies.
 pub(crate) fn unreliability_reason(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {

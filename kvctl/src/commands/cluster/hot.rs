@@ -29,8 +29,8 @@ pub(crate) struct HotEntry {
     /// The fraction of the node's requests that are for this key or group.
     share_ratio: f64,
     requests_per_second: f64,
-    /// Whether this key or group takes so much of the node's capacity that little is left for
-    /// others.
+    /// Whether this key or key group consumes so much of the node's capacity that it limits other
+    /// requests.
     limits: bool,
 }
 
@@ -93,7 +93,8 @@ fn round_ratio(ratio: f64) -> f64 {
     (ratio * 100.0).round() / 100.0
 }
 
-/// Returns the reason why a node's hot keys are unknown, if they are.
+/// Returns the reason that a node's hot key report is unavailable, or `None` if the report is
+/// available.
 fn missing_report_reason(node: &NodeView) -> Option<String> {
     let why = match (&node.stats, node.state()) {
         _ if !node.silent.is_empty() => node.silent.as_str(),
@@ -123,7 +124,7 @@ fn table(hottest: &[HotEntry]) -> Table {
     table
 }
 
-/// Returns each key or group name once, even if several nodes report it.
+/// Returns the distinct names of the hot keys and key groups across all nodes.
 fn names(hottest: &[HotEntry]) -> Vec<String> {
     let names: BTreeSet<String> = hottest.iter().map(|hot| hot.name().to_owned()).collect();
     names.into_iter().collect()

@@ -5,12 +5,12 @@ use proto::duration;
 use proto::v1::Lag;
 use std::time::Duration;
 
-/// Lag at which a cell is shown as a warning.
+/// Replication lag, in milliseconds, at which a table cell is highlighted as a warning.
 const WARNING_MS: u64 = 10_000;
 const ALARM_MS: u64 = 60_000;
 
-/// Returns whether the lag is exact, meaning that the known hints cover every write the node is
-/// missing.
+/// Returns whether the reported lag is exact. It is exact if all nodes responded and their hints
+/// cover every write that the node is missing.
 pub(crate) fn is_known(lag: &Lag) -> bool {
     lag.unheard.is_empty() && !lag.more
 }
@@ -20,8 +20,8 @@ pub(crate) fn node_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
     lag.map_or_else(|| "?".into(), |lag| cell(lag.since_ms, is_known(lag), now_ms))
 }
 
-/// Formats the lag of a node or replica that is missing writes since `since_ms`, where 0 means
-/// none.
+/// Formats the lag of a node or replica as a table cell. `since_ms` is the timestamp of the oldest
+/// missing write, or 0 if no write is known to be missing.
 pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     let Some(age_ms) = millis(since_ms, known, now_ms) else { return "?".into() };
     let tone = match age_ms {

@@ -48,20 +48,21 @@ pub(crate) struct Node {
     ring: Option<String>,
     layout: Option<String>,
     round_trip_us: Option<u64>,
-    /// Replication lag in milliseconds. Null if no writes are known to be missing but `lag_known`
-    /// is false.
+    /// Replication lag in milliseconds. Null if the lag is unknown, which is when `lag_known` is
+    /// false and no missing write has been identified.
     lag_ms: Option<u64>,
     lag_known: bool,
     checked_ms: Option<u64>,
     lag: Option<Lag>,
     hints: Option<Hints>,
-    /// Whether the node lost data and is excluded from read quorums until it is in sync. Null if it
-    /// has never reported.
+    /// Whether the node has lost data and is therefore excluded from read quorums until it is back
+    /// in sync. Null if the node has never reported its status.
     lost_data: Option<bool>,
     views: Views,
     stats: Option<Stats>,
     stats_at: Option<String>,
-    /// Whether the node can be stopped safely. Present only in commands that request it.
+    /// Whether the node can be stopped safely. This field is present only in the output of commands
+    /// that compute it.
     #[serde(skip_serializing_if = "Option::is_none")]
     safe_to_stop: Option<SafeToStop>,
 }
@@ -69,15 +70,15 @@ pub(crate) struct Node {
 /// The writes that a node is known to be missing.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Lag {
-    /// The time of the oldest missing write. If it is null and `unheard` is empty, no write is
-    /// missing.
+    /// The timestamp of the oldest missing write. If this field is null and `unheard` is empty, no
+    /// write is missing.
     since: Option<String>,
     keys: String,
     bytes: String,
     more: bool,
     unheard: Vec<String>,
-    /// The time of the node's oldest last successful comparison with a peer replica. Null if
-    /// unknown for any peer.
+    /// The time at which the node was last verified in sync with its least recently verified peer.
+    /// Null if the time is unknown for any peer.
     checked_at: Option<String>,
     differing: String,
 }
@@ -89,8 +90,8 @@ struct Hints {
     bytes: String,
 }
 
-/// The other members' names, grouped by the liveness state that they report for a node. A suspect
-/// node is still considered up.
+/// The names of the other members, grouped by the liveness state that each reports for this node. A
+/// suspect node is still considered up.
 #[derive(Debug, Default, PartialEq, Eq, JsonSchema, Serialize)]
 struct Views {
     up: Vec<String>,
@@ -263,7 +264,8 @@ pub(crate) fn membership_name(membership: Membership) -> &'static str {
     }
 }
 
-/// Formats a node's state with its symbol, its read quorum eligibility and any membership change.
+/// Formats a node's state as a table cell. The cell also notes whether the node is syncing,
+/// joining, leaving, draining or out of disk space.
 pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     let mut cell = match lost_data(node) {
         Some(true) if node.state() == NodeState::Up => {
@@ -337,7 +339,8 @@ fn filter_state(filter: NodeStateFilter) -> NodeState {
     }
 }
 
-/// Sorts nodes stably, so ties keep the cluster's order by name.
+/// Sorts nodes by the given column. The sort is stable, so nodes that compare equal remain ordered
+/// by name.
 fn sort(nodes: &mut [NodeView], order: NodeOrder) {
     let keys = |node: &NodeView| node.stats.as_ref().map(|stats| stats.keys);
     let disk = |node: &NodeView| node.stats.as_ref().and_then(disk_percent);
@@ -442,7 +445,8 @@ fn has_no_link(report: &SeenBy) -> bool {
     !report.linked && !matches!(report.state(), NodeState::Unknown | NodeState::Unspecified)
 }
 
-/// Formats the members' views of a node, such as `up n1 n3 · down n2 (no link)`.
+/// Formats the liveness states that the other members report for a node, such as `up n1 n3 · down
+/// n2 (no link)`.
 fn seen_by(settings: &Settings, report: &[SeenBy]) -> String {
     let separator = if settings.ascii { " | " } else { " · " };
     let order = [NodeState::Up, NodeState::Suspect, NodeState::Down, NodeState::Unknown];
@@ -459,8 +463,8 @@ fn seen_by(settings: &Settings, report: &[SeenBy]) -> String {
     or_dash(&groups.collect::<Vec<_>>().join(separator))
 }
 
-/// Returns one line for each node whose state the live nodes disagree about, or an empty string if
-/// they agree.
+/// Returns one line for each node whose liveness is disputed among the live nodes. Returns an empty
+/// string if all live nodes agree.
 pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
     let is_up = |name: &str| {
         view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Up)
@@ -500,7 +504,8 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     }
 }
 
-/// Describes the time since a node was last verified in sync with its least recently checked peer.
+/// Describes how long ago the node was last verified in sync with its least recently verified peer,
+/// and how many keys diverge.
 fn describe_last_check(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
     let divergent =
@@ -531,7 +536,7 @@ fn optional_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
-/// Returns the version, followed by the commit if it is known.
+/// Returns the node's kvd version, followed by the commit hash if it is known.
 fn build_version(node: &NodeView) -> Option<String> {
     match node.commit.as_str() {
         "" => non_empty(&node.version),

@@ -6,7 +6,8 @@ use crate::exit::Exit;
 use proto::natural;
 use proto::v1::{Op, OpsAction, OpsReply, OpsRequest};
 
-/// Lists or controls operations. An empty `op` selects all of them.
+/// Sends a request to list or control operations. If `op` is empty, the request applies to all
+/// operations.
 pub(crate) async fn send_action(
     connection: &Connection,
     action: OpsAction,

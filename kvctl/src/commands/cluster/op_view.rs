@@ -198,13 +198,13 @@ pub(crate) fn state_name(state: OpState) -> &'static str {
     }
 }
 
-/// Returns an operation's progress in whole percent.
+/// Returns an operation's progress as an integer percentage.
 pub(crate) fn progress_percent(op: &Op) -> u64 {
     (progress(op) * 100.0) as u64
 }
 
-/// Formats the copies, bytes, rate and ETA for a progress bar, such as `48/77 copies  57.1/91.6 GiB
-/// 58.0 MiB/s`.
+/// Formats the replica count, bytes, rate and ETA shown next to a progress bar, such as `48/77
+/// copies  57.1/91.6 GiB  58.0 MiB/s`.
 pub(crate) fn progress_details(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
@@ -398,8 +398,7 @@ pub(crate) mod tests {
     use crate::args::GlobalArgs;
     use proto::v1::LayoutRef;
 
-    /// Returns an operation that has copied about half of a node's replicas and has one stalled
-    /// transfer.
+    /// Returns a sample operation that is about half complete and has one stalled transfer.
     pub(crate) fn sample() -> Op {
         let moving = Moving {
             partition: 77,

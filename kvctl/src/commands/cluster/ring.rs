@@ -56,8 +56,8 @@ struct Partition {
 struct Replica {
     node: String,
     state: &'static str,
-    /// Replication lag in milliseconds. Null if no writes are known to be missing but `lag_known`
-    /// is false.
+    /// Replication lag in milliseconds. Null if the lag is unknown, which is when `lag_known` is
+    /// false and no missing write has been identified.
     lag_ms: Option<u64>,
     lag_known: bool,
     keys: String,
@@ -247,8 +247,8 @@ fn symbols(ascii: bool) -> [char; 4] {
     if ascii { ['.', 'o', '!', 'X'] } else { ['·', 'o', '!', '✖'] }
 }
 
-/// Returns one symbol per cell for the worst state among its partitions: all replicas live, one
-/// missing, several missing, or none live.
+/// Builds the availability strip. Each cell shows the worst state among its partitions: all
+/// replicas live, one replica down, several down, or all down.
 fn availability_strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
     let per_cell = live.len().div_ceil(STRIP_CELLS).max(1);
     let worst = |cell: &[u8]| cell.iter().copied().min().unwrap_or_default();
@@ -285,8 +285,8 @@ fn partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
     table
 }
 
-/// Formats a token range, such as `2900…–29ff…`, with two more digits than are needed to
-/// distinguish partitions.
+/// Formats a partition's token range, such as `2900…–29ff…`. Each token shows two more hex digits
+/// than are needed to distinguish partitions.
 fn tokens(settings: &Settings, seen: &PartitionView, bits: u32) -> String {
     let digits = bits.div_ceil(4) as usize + 2;
     let head = |token: &[u8]| hex(token).chars().take(digits).collect::<String>();
@@ -306,7 +306,8 @@ fn replicas(settings: &Settings, seen: &PartitionView) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-/// Formats the replica with the highest lag, such as `n2 3m12s`. Unknown lag ranks above no lag.
+/// Formats the name and lag of the most lagging replica, such as `n2 3m12s`. A replica with unknown
+/// lag is considered worse than a replica with no lag.
 fn worst_lag(seen: &PartitionView, now_ms: u64) -> Cell {
     let age = |replica: &&ReplicaView| match replica.since_ms {
         0 => u64::from(!replica.known),

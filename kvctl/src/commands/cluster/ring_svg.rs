@@ -1,4 +1,5 @@
-//! Draws the ring as SVG, with one band per replica (the first outermost), coloured by owner.
+//! Renders the ring as SVG. Each position in the preference list is a concentric band, with the
+//! first replica outermost, and each segment is coloured by the node that owns it.
 
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -7,7 +8,8 @@ use proto::v1::{Keyspace, LayoutView, Table};
 use std::f64::consts::TAU;
 use std::fmt::Write;
 
-/// Maximum number of partition bits to draw. More partitions would be indistinguishable.
+/// Base-2 logarithm of the maximum number of partitions that can be drawn. With more partitions,
+/// the segments would be too small to see.
 const PARTITION_BITS_MAX: u32 = 14;
 
 const CENTRE: f64 = 320.0;

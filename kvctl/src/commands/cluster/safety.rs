@@ -39,7 +39,7 @@ pub(crate) struct QuorumGuarantees {
     partitions: u32,
     gets_fail: u32,
     puts_fail: u32,
-    /// Number of additional node failures, in any combination, that gets can tolerate.
+    /// Number of additional node failures that gets can tolerate, regardless of which nodes fail.
     gets_survive: u32,
     puts_survive: u32,
     overlaps: bool,

@@ -31,7 +31,8 @@ pub(crate) struct Status {
     ops: Vec<OpJson>,
 }
 
-/// An operation in progress, as known to the connected node. `ops show` queries every node.
+/// An operation in progress, as reported by the connected node only. Use `ops show` to query every
+/// node.
 #[derive(Debug, JsonSchema, Serialize)]
 struct OpJson {
     op: String,
@@ -43,7 +44,8 @@ struct OpJson {
     progress_ratio: f64,
     copies_total: String,
     copies_done: String,
-    /// The step that the operation is waiting for, if it has stalled for a minute.
+    /// The step that is blocking the operation, if the operation has been stalled for at least a
+    /// minute.
     stuck: Option<StallJson>,
 }
 
@@ -62,7 +64,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-/// Renders the status of a view in the selected output format.
+/// Renders the cluster status in the selected output format.
 pub(crate) async fn render(
     settings: &Settings,
     connection: &Connection,
@@ -121,8 +123,8 @@ impl OpJson {
     }
 }
 
-/// Builds the node table, including whether each node is safe to stop given the R and W of keyspace
-/// "default".
+/// Builds the node table of `status`. It has an additional column that shows whether each node is
+/// safe to stop, titled with the R and W of the `default` keyspace.
 fn node_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
     let mut table = table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
@@ -207,7 +209,7 @@ fn count_up(view: &ClusterView) -> usize {
     view.nodes.iter().filter(up).count()
 }
 
-/// Returns a severity's name, symbol, ASCII symbol and tone.
+/// Returns the name, Unicode symbol, ASCII symbol and colour tone for a severity level.
 fn severity_style(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
     match level {
         Level::Ok => ("ok", "●", "*", Tone::Plain),

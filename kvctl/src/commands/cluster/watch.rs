@@ -1,4 +1,4 @@
-//! `status --watch`: follows the cluster status.
+//! `status --watch`: displays the cluster status continuously.
 
 use super::{differences, status};
 use crate::args::format::Format;
@@ -79,7 +79,8 @@ fn terminal_dimensions() -> (usize, usize) {
     size.map_or((80, 24), |(Width(columns), Height(height))| (columns.into(), height.into()))
 }
 
-/// Prints the initial health summary, and afterwards only the changes.
+/// Prints the health summary on the first call, and only the changes since the previous view on
+/// later calls.
 async fn report_changes(
     settings: &Settings,
     connection: &Connection,

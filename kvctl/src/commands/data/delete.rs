@@ -56,8 +56,9 @@ pub(crate) async fn run(
     Ok(Exit::from_outcomes(done, &failed))
 }
 
-/// Deletes one key. In a linearizable keyspace, the context that is read first acts as a condition.
-/// The user did not ask for a condition, so a concurrent write causes a retry.
+/// Deletes one key. In a linearizable keyspace, the causal context from the preceding read makes
+/// the delete conditional. If the user did not request a condition, a conflict with a concurrent
+/// write is retried instead of reported.
 async fn delete_key(
     settings: &Settings,
     connection: &Connection,

@@ -69,7 +69,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Runs the editor and waits for it to exit. Ctrl-C is left to the editor in the meantime.
+/// Runs the editor and waits for it to exit. While the editor runs, kvctl ignores Ctrl-C so that
+/// the editor can handle it.
 async fn run_editor(settings: &Settings, path: &Path) -> Result<(), Failure> {
     let env = filled(|name| std::env::var(name).ok());
     let editor = env("VISUAL").or_else(|| env("EDITOR")).unwrap_or_else(|| "vi".to_owned());
@@ -116,8 +117,8 @@ fn editable_text(siblings: &[Sibling]) -> Vec<u8> {
     text
 }
 
-/// Returns the saved text if it differs from the original. Removes a trailing newline that the
-/// editor added.
+/// Returns the saved text, or `None` if it is the same as the original. A trailing newline added by
+/// the editor is removed first.
 fn edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;

@@ -1,5 +1,5 @@
-//! `get`: reads keys. A single value is printed byte for byte. kvctl never chooses between
-//! siblings.
+//! `get`: reads keys. A single value is printed unmodified. If a key has siblings, kvctl never
+//! picks one implicitly.
 
 use super::participants::{Quorum, explain_table};
 use crate::args::format::Format;
@@ -43,14 +43,14 @@ struct SiblingJson {
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
-    /// Present and true if the value is the sum of a counter in a siblings keyspace.
+    /// Present and true if the value is a counter's total in a siblings keyspace.
     #[serde(skip_serializing_if = "Option::is_none")]
     is_counter: Option<bool>,
     context: String,
 }
 
-/// The unique ID of a write. The fields are strings because they can exceed the precision of JSON
-/// numbers.
+/// The unique ID of a write (a dot). Both fields are strings because their values can exceed the
+/// precision of JSON numbers.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Dot {
     actor: String,
@@ -127,7 +127,7 @@ async fn send_get(
         .await
 }
 
-/// Returns the error for a key with siblings, which lists them.
+/// Builds the error reported for a key that has siblings. The error lists each sibling.
 pub(crate) fn siblings_error(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
     let shown = key::show(key);
     let sizes: Vec<String> =
@@ -236,7 +236,8 @@ async fn get_key(
     Ok(Exit::Ok)
 }
 
-/// Returns the selected siblings. `complete` means that the output format can show all of them.
+/// Returns the siblings selected by `--sibling`. Without that flag, multiple siblings are an error
+/// unless `can_show_all` indicates that the output format can represent all of them.
 fn choose<'a>(
     key: &[u8],
     siblings: &'a [Sibling],

@@ -78,7 +78,7 @@ async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
     }
     let what = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
     Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
-        .why("the cluster has not activated that level")
+        .why("the cluster has not activated that protocol level yet")
         .state("nothing was changed")
         .advice("kvctl nodes list -o wide"))
 }

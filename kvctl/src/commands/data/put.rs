@@ -16,7 +16,8 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Maximum number of read-then-write attempts when other clients keep replacing the value.
+/// Maximum number of attempts at a read followed by a write, when other clients keep modifying the
+/// value in between.
 pub(crate) const TRIES_MAX: u32 = 100;
 
 /// The JSON output of a write.
@@ -55,8 +56,8 @@ pub(crate) struct PutParams<'a> {
 }
 
 impl<'a> PutParams<'a> {
-    /// Creates an unconditional put, with a new request ID, that replaces the values covered by
-    /// `context`.
+    /// Creates an unconditional put that replaces the values covered by `context`. A new request ID
+    /// is generated for the put.
     pub(crate) fn new(
         key: &'a Bytes,
         (value, context): (Bytes, Bytes),
@@ -141,8 +142,8 @@ pub(crate) async fn send(
         .await
 }
 
-/// Returns the TTL for a value that replaces these siblings, so that it expires when the last of
-/// them would have.
+/// Returns the TTL for a value that replaces `siblings`. The TTL makes the new value expire at the
+/// same time as the longest-lived sibling.
 pub(crate) fn remaining_ttl(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
     let ends = siblings.iter().map(|sibling| sibling.expires_at_ms);
     // 0 means no expiry.
@@ -156,9 +157,9 @@ pub(crate) struct CurrentValues {
     pub by_quorum: bool,
 }
 
-/// Reads the values that a write will replace. Falls back to one replica if R cannot be met,
-/// because a write must not fail for lack of a read quorum. Values that it does not see remain as
-/// siblings.
+/// Reads the current values of a key before a write replaces them. If the read quorum cannot be
+/// met, reads from a single replica instead, because a write must not fail for lack of a read
+/// quorum. Any values that the read misses become siblings of the new value.
 pub(crate) async fn read_current(
     settings: &Settings,
     connection: &Connection,
@@ -193,7 +194,8 @@ pub(crate) fn check_replaceable(
     Err(siblings_error(key, &current.siblings, &advice).state("nothing was sent"))
 }
 
-/// Returns the context specified by the flags, or `None` if it must be read first.
+/// Returns the causal context specified by `--context` or `--blind`, or `None` if the context must
+/// be obtained by reading the key.
 pub(crate) fn given_context(causality: &ContextOptions) -> Result<Option<Bytes>, Failure> {
     match &causality.context {
         Some(flag) => context::from_flag(flag).map(Some),
@@ -202,7 +204,8 @@ pub(crate) fn given_context(causality: &ContextOptions) -> Result<Option<Bytes>,
     }
 }
 
-/// Returns the write's precondition and its context, as specified by the flags.
+/// Returns the write's precondition and causal context from `--if-absent` or `--if-context`, or
+/// `None` if the write is unconditional.
 pub(crate) fn condition(
     if_absent: bool,
     if_context: Option<&str>,
@@ -222,7 +225,7 @@ pub(crate) fn strict_override(quorum: &WriteQuorum) -> Option<bool> {
     }
 }
 
-/// Generates a random 16-byte request ID, which stays the same across retries.
+/// Generates a random 16-byte request ID. The caller reuses the ID for all retries of a write.
 pub(crate) fn request_id() -> Result<Bytes, Failure> {
     let mut id = [0; 16];
     getrandom::fill(&mut id)
@@ -230,8 +233,8 @@ pub(crate) fn request_id() -> Result<Bytes, Failure> {
     Ok(Bytes::copy_from_slice(&id))
 }
 
-/// Reports the result of a write. Prints nothing unless JSON or `--explain` was requested, or the
-/// key now has siblings.
+/// Prints the result of a write. Nothing is printed unless JSON output or `--explain` was
+/// requested, or the write left the key with siblings.
 pub(crate) fn report(
     settings: &Settings,
     schema: &'static str,

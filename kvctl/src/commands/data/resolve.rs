@@ -168,8 +168,8 @@ async fn run_merge_command(
     Ok(value.into())
 }
 
-/// Writes each value to its own file, and all values to one more file in which each starts on a new
-/// line.
+/// Writes each sibling to its own file, and writes a combined file in which each sibling starts on
+/// a new line. Returns the paths of the individual files and of the combined file.
 fn write_all(folder: &Path, siblings: &[Sibling]) -> Result<(Vec<PathBuf>, PathBuf), Failure> {
     let write = |name: String, bytes: &[u8]| {
         let path = folder.join(name);

@@ -25,7 +25,8 @@ pub(crate) struct ScanFilter {
     pub require_complete: bool,
     /// Whether to omit the values.
     pub keys_only: bool,
-    /// The inclusive start of the range within a key group. `to` is the exclusive end.
+    /// The inclusive start of the key range within a key group. The `to` field is the exclusive
+    /// end.
     pub from: Bytes,
     pub to: Bytes,
     /// Whether to return keys in descending order.
@@ -60,7 +61,7 @@ pub(crate) async fn fetch_page(
     }
 }
 
-/// The first keys that have a value, collected across pages.
+/// The live keys collected by a scan, up to a limit, and whether the scan was complete.
 pub(crate) struct ScanResult {
     pub items: Vec<ScanItem>,
     /// Whether more keys exist beyond the limit.
@@ -96,7 +97,8 @@ pub(crate) async fn collect_keys(
 }
 
 impl ScanResult {
-    /// Reports whether the printed list was truncated or is incomplete.
+    /// Prints a note if the output was truncated by the limit. Fails if the scan could not read
+    /// from enough replicas.
     pub(crate) fn finish(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
         if self.is_truncated {
             note(
@@ -108,9 +110,10 @@ impl ScanResult {
     }
 }
 
-/// A scanner for complete exports, which reads every page from R replicas. If a quorum is
-/// unavailable, it waits. After one wait has timed out, it accepts pages from the available
-/// replicas.
+/// A scanner for full exports, which reads every page from a quorum of R replicas.
+///
+/// If a quorum is unavailable, the scanner waits for it. Once a wait has timed out, the scanner
+/// accepts pages from whichever replicas are available and records the scan as incomplete.
 pub(crate) struct FullScan<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
@@ -151,7 +154,7 @@ impl<'a> FullScan<'a> {
         }
     }
 
-    /// Records that some data could not be read because these nodes were unavailable.
+    /// Marks the scan as incomplete and records `nodes` as unavailable.
     pub(crate) fn record_missing(&self, nodes: impl IntoIterator<Item = String>) {
         if let Ok(mut missing) = self.missing.lock() {
             missing.get_or_insert_default().extend(nodes);
@@ -164,14 +167,15 @@ impl<'a> FullScan<'a> {
         missing.map(|nodes| nodes.into_iter().collect())
     }
 
-    /// Returns an error if the scan was incomplete. `what` names the result, such as "dump".
+    /// Returns an error if the scan was incomplete. `output_name` is the name of the output in the
+    /// message, such as "dump".
     pub(crate) fn incomplete_error(&self, what: &str) -> Option<Failure> {
         self.missing().map(|missing| incomplete_error(what, missing))
     }
 }
 
-/// Returns the error for a result, named by `what`, that may be incomplete because these nodes were
-/// unavailable.
+/// Builds the error for output that may be incomplete because the nodes in `missing` were
+/// unavailable. `output_name` is the name of the output in the message, such as "dump".
 pub(crate) fn incomplete_error(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
     let why = "fewer than R replicas responded for part of the keyspace";

@@ -102,8 +102,8 @@ fn count_if_reachable(view: &GcView, number: u64) -> Option<String> {
     (!is_unreachable(view)).then(|| number.to_string())
 }
 
-/// Returns whether the node could not be queried. A reachable node reports a start time even if its
-/// scan failed.
+/// Returns whether the node could not be queried. This is detected by a missing start time, because
+/// a reachable node reports a start time even if its scan failed.
 fn is_unreachable(view: &GcView) -> bool {
     view.started_at_ms == 0 && !view.error.is_empty()
 }

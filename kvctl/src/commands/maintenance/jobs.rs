@@ -1,5 +1,5 @@
-//! The shared implementation of scrub, compact, repair and gc: start a background job on one node
-//! or all nodes, and report its status.
+//! Shared implementation of the `scrub`, `compact`, `repair` and `gc` commands. Each command starts
+//! a background job on one node or on all nodes, or reports the job's status.
 
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
@@ -29,7 +29,8 @@ pub(crate) trait Job: Sized {
     /// The request that starts the job or reads its status.
     type Request: Rpc;
 
-    /// Returns the output schema name and the description of the action for error messages.
+    /// Returns the JSON schema name for `action`, and a description of the action for use in error
+    /// messages.
     fn names(action: JobAction) -> (&'static str, &'static str);
 
     /// Builds the request for `node`, or for all nodes if the name is empty.
@@ -79,7 +80,7 @@ pub(crate) async fn run<J: Job>(
     })
 }
 
-/// Formats a timestamp, or returns `None` for 0.
+/// Formats a Unix timestamp in milliseconds as RFC 3339, or returns `None` if it is 0 (unset).
 pub(crate) fn optional_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }

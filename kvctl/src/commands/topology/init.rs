@@ -1,4 +1,4 @@
-//! `cluster init`: creates a cluster from blank nodes.
+//! `cluster init`: creates a cluster from blank (uninitialized) nodes.
 
 use crate::args::{Init, KeyspaceOptions};
 use crate::commands::cluster::nodes::{Node, table};
@@ -73,8 +73,8 @@ pub(crate) fn new_members(
     Ok(named.iter().zip(zones.into_iter().zip(weights)).map(member).collect())
 }
 
-/// Expands a flag's values to one per member. Accepts one value per member, a single value for all,
-/// or none for the default.
+/// Expands the values of a flag to one value per member. The flag may have one value per member, a
+/// single value that applies to all members, or no value, which selects the default.
 fn expand_per_member<T: Clone>(
     flag: &str,
     given: &[T],

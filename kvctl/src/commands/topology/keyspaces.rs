@@ -15,7 +15,7 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use proto::duration;
 use proto::format::size;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
 use std::time::Duration;
 
@@ -92,8 +92,8 @@ pub(crate) async fn create(
     Ok(Exit::Ok)
 }
 
-/// Creates a keyspace. Fails if a node running an earlier release created it with different
-/// settings.
+/// Creates a keyspace. Fails if the created keyspace lacks a requested setting, which happens when
+/// the coordinating node runs an older release.
 pub(crate) async fn create_keyspace(
     connection: &Connection,
     keyspace: &Keyspace,
@@ -128,7 +128,7 @@ pub(crate) async fn delete(
     name: String,
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    propose::propose(settings, connection, vec![Wanted::DropKeyspace(name)], propose).await
+    propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
 }
 
 fn keyspace_name(view: &KeyspaceView) -> &str {
@@ -147,7 +147,8 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
     ]
 }
 
-/// Returns the conflict, TTL and key group columns. They come last because they were added last.
+/// Returns the table cells for a keyspace's conflict resolution, TTL and key group settings. These
+/// columns are at the end of the table to preserve the positions of the older columns.
 fn value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     // Show a setting exactly, even if that requires a smaller unit.
     let time = |ttl_ms| {

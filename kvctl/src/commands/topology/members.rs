@@ -19,7 +19,7 @@ use proto::duration;
 use proto::format::counted;
 use proto::profile::with_port;
 use proto::shell::quoted;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     self, ClusterView, DrainReply, DrainRequest, NewMember, NodeState, NodeView, RemoveNode,
     ReplaceNode, SetNode,
@@ -54,7 +54,7 @@ pub(crate) async fn add(
     args: Add,
 ) -> Result<Exit, Failure> {
     let members = new_members(&args.members, &args.zone, &args.weight)?;
-    let changes = members.into_iter().map(Wanted::Add).collect();
+    let changes = members.into_iter().map(ChangeKind::Add).collect();
     propose::propose(settings, connection, changes, args.propose).await
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn remove(
     args: Remove,
 ) -> Result<Exit, Failure> {
     let dead = args.dead;
-    let changes = args.nodes.into_iter().map(|node| Wanted::Remove(RemoveNode { node, dead }));
+    let changes = args.nodes.into_iter().map(|node| ChangeKind::Remove(RemoveNode { node, dead }));
     propose::propose(settings, connection, changes.collect(), args.propose).await
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn replace(
         weight: args.weight.unwrap_or_default(),
     };
     let replace = ReplaceNode { node: args.node, with: Some(with), dead: args.dead };
-    propose::propose(settings, connection, vec![Wanted::Replace(replace)], args.propose).await
+    propose::propose(settings, connection, vec![ChangeKind::Replace(replace)], args.propose).await
 }
 
 pub(crate) async fn set(
@@ -92,7 +92,7 @@ pub(crate) async fn set(
     let NodeAttributes { weight, zone, address } = args.what;
     let address = address.map(|address| with_port(&address));
     let set = SetNode { node: args.node, weight, zone, address };
-    propose::propose(settings, connection, vec![Wanted::Set(set)], args.propose).await
+    propose::propose(settings, connection, vec![ChangeKind::Set(set)], args.propose).await
 }
 
 pub(crate) async fn rebalance(
@@ -106,7 +106,7 @@ pub(crate) async fn rebalance(
             return print_empty_plan(settings, connection, &view, &args.apply, &report).await;
         }
     }
-    let changes = vec![Wanted::Rebalance(v1::Rebalance {})];
+    let changes = vec![ChangeKind::Rebalance(v1::Rebalance {})];
     propose::plan_and_apply(settings, connection, changes, None, args.apply, args.throttle).await
 }
 
@@ -123,7 +123,8 @@ async fn print_empty_plan(
     propose::review_and_apply(settings, connection, view, &plan, apply, None).await
 }
 
-/// Returns a message if every node is within `threshold` of its fair share.
+/// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its
+/// fair share by more than `threshold`.
 fn balanced_message(view: &ClusterView, threshold: f64) -> Option<String> {
     let far = |node: &NodeView| match node.fair_ratio {
         fair if fair > 0.0 => (node.share_ratio / fair - 1.0).abs(),
@@ -271,8 +272,8 @@ fn unmet_condition(view: &ClusterView, args: &WaitNode) -> Result<Option<String>
     })
 }
 
-/// Returns whether a node is considered up but silent, in which case only the connected node may be
-/// unable to reach it.
+/// Returns whether a node is marked as up but did not respond to a probe. In that case, the
+/// connected node may be the only node that cannot reach it.
 fn is_up_but_silent(view: &ClusterView, name: &str) -> bool {
     let mut nodes = view.nodes.iter().filter(|node| node.name == name);
     nodes.any(|node| node.state() == NodeState::Up && !node.silent.is_empty())
@@ -311,8 +312,8 @@ fn not_in_sync_reason(view: &ClusterView, node: &NodeView) -> Option<String> {
     }
 }
 
-/// Describes a missing connection, in either direction, between this node and another node that is
-/// up.
+/// Describes a missing peer connection, in either direction, between `node` and another live node.
+/// Returns `None` if no connection is missing.
 fn missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
     let reports_no_link = |of: &NodeView, by: &NodeView| {
         let report = of.seen_by.iter().find(|report| report.node == by.name);

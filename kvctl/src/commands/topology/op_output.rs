@@ -34,7 +34,8 @@ pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
     answer.print(settings)
 }
 
-/// Prints an operation that the command does not wait for. Human-readable output is only its ID.
+/// Prints a newly started operation when the command does not wait for completion. In
+/// human-readable formats, only the operation ID is printed.
 pub(crate) fn print_started(
     settings: &Settings,
     view: &ClusterView,

@@ -11,7 +11,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::{CommandResult, Envelope, note};
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{OpState, OpsAction};
 
 pub(crate) async fn run(
@@ -81,5 +81,5 @@ async fn cancel(
     op: String,
     apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
-    propose::plan_and_apply(settings, connection, vec![Wanted::Cancel(op)], None, apply, None).await
+    propose::plan_and_apply(settings, connection, vec![ChangeKind::Cancel(op)], None, apply, None).await
 }

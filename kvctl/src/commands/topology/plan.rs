@@ -15,7 +15,7 @@ use crate::output::{ClusterName, CommandResult, Envelope, note};
 use crate::plan_file::{self, Plan, SCHEMA, SavedPlan};
 use crate::topology::{Difference, Topology};
 use proto::shell::quoted;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ClusterView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -51,7 +51,7 @@ async fn create(
     let declared = source.file.as_deref().map(Topology::read).transpose()?;
     let view = connection.view().await?;
     let mut changes: Vec<v1::Change> =
-        source.undo.map(|op| v1::Change { change: Some(Wanted::Undo(op)) }).into_iter().collect();
+        source.undo.map(|op| v1::Change { change: Some(ChangeKind::Undo(op)) }).into_iter().collect();
     if let Some(declared) = &declared {
         let found = declared.differences(&ring::fetch_layout(connection).await?);
         changes.extend(found.into_iter().map(|difference| difference.change));
@@ -75,7 +75,8 @@ async fn create(
     Ok(Exit::Ok)
 }
 
-/// Creates a plan for the changes, without contacting the cluster if there are none.
+/// Creates a plan for `changes`. If the list is empty, returns an empty plan without contacting the
+/// cluster.
 async fn build_plan(
     connection: &Connection,
     view: &ClusterView,
@@ -146,8 +147,8 @@ async fn apply(
     propose::review_and_apply(settings, connection, &view, &saved.plan, &apply, None).await
 }
 
-/// Deletes a plan file. The file is parsed first, so that no other kind of file can be deleted by
-/// mistake.
+/// Deletes a plan file. The file is parsed first, to avoid accidentally deleting a file that is not
+/// a plan.
 fn discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
     let saved = SavedPlan::read(file)?;
     std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;

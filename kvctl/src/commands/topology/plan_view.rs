@@ -11,7 +11,8 @@ use proto::format::percent;
 use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
 use proto::v1::{self, ClusterView, PlanNode};
 
-/// Maximum number of nodes in the default table. The nodes that change most come first.
+/// Maximum number of nodes shown in the default table. The nodes with the largest changes are
+/// listed first.
 const NODES_SHOWN: usize = 12;
 
 /// Wraps a plan in the standard JSON envelope.
@@ -74,7 +75,8 @@ pub(crate) fn render(settings: &Settings, plan: &Plan, cluster: &str, stream: St
     text + &render_nodes(settings, &summary, stream)
 }
 
-/// Describes how the effects of the plan `now` differ from those of the plan `was`.
+/// Describes how the effects of the `current` plan differ from those of the `previous` plan, with
+/// one line per difference.
 pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     let mut differ = |what: &str, was: String, now: String| {

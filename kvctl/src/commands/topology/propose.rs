@@ -1,4 +1,5 @@
-//! Turns a requested change into an operation: plan, show, confirm, apply and wait.
+//! Turns a requested change into an operation. The steps are to create a plan, display it, ask for
+//! confirmation, apply it, and wait for completion.
 
 use super::{op_output, plan_view, wait};
 use crate::advice;
@@ -16,18 +17,18 @@ use crate::plan_file::{Plan, SavedPlan};
 use proto::env::filled;
 use proto::format::hex;
 use proto::shell::quoted;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
 use std::io::{self, Write};
 
-/// Maximum length in bytes of the requester name that the cluster accepts.
+/// Maximum length of a requester name that the cluster accepts, in bytes.
 const BY_BYTES_MAX: usize = 64;
 
 /// Plans the changes and applies the plan if the user confirms it.
 pub(crate) async fn propose(
     settings: &Settings,
     connection: &Connection,
-    requested: Vec<Wanted>,
+    requested: Vec<ChangeKind>,
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     let ProposeOptions { from, apply } = propose;
@@ -35,12 +36,13 @@ pub(crate) async fn propose(
     plan_and_apply(settings, connection, requested, saved, apply, None).await
 }
 
-/// Plans and applies changes like [`propose`], with an optional saved plan whose changes come first
-/// and an optional per-node transfer rate limit.
+/// Creates a plan for the requested changes and applies it after confirmation. The changes in
+/// `saved`, if given, are placed before the requested changes. `throttle` is an optional per-node
+/// transfer rate limit.
 pub(crate) async fn plan_and_apply(
     settings: &Settings,
     connection: &Connection,
-    requested: Vec<Wanted>,
+    requested: Vec<ChangeKind>,
     saved: Option<SavedPlan>,
     apply: ApplyOptions,
     throttle: Option<u64>,
@@ -59,8 +61,11 @@ pub(crate) async fn plan_and_apply(
     review_and_apply(settings, connection, &view, &plan, &apply, throttle).await
 }
 
-/// Waits for the operation named by `--op-id`, if it exists. Otherwise a repeated command would
-/// create a new plan, find its change already applied, and fail.
+/// Waits for the operation named by `--op-id` if it already exists, and returns the exit code.
+/// Returns `None` if there is no such operation.
+///
+/// This makes the command idempotent. Without it, a repeated command would create a new plan, find
+/// the change already applied, and fail.
 pub(crate) async fn attach(
     settings: &Settings,
     connection: &Connection,
@@ -114,8 +119,8 @@ pub(crate) async fn review_and_apply(
     Ok(exit)
 }
 
-/// Shows the plan and succeeds only if the user confirms it and has forced every failing safety
-/// check by name.
+/// Displays the plan and asks the user to confirm it. Fails if the user declines, or if a failing
+/// safety check was not overridden with `--force`.
 async fn confirm_plan(
     settings: &Settings,
     cluster: &str,
@@ -158,8 +163,8 @@ fn check_forced(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failure> {
         .field("force", missing.into()))
 }
 
-/// Applies a plan. The operation always has a name, so that the request can be retried safely after
-/// a lost connection.
+/// Sends the request to apply a plan. The operation is always given a name, which makes the request
+/// safe to retry after a lost connection.
 async fn send(connection: &Connection, plan: &Plan, apply: &ApplyOptions) -> Result<Op, Failure> {
     let op_id = match &apply.op_id {
         Some(name) => name.clone(),
@@ -188,7 +193,8 @@ async fn send(connection: &Connection, plan: &Plan, apply: &ApplyOptions) -> Res
     }
 }
 
-/// Extends the error for a stale plan with the differences from a newly created plan.
+/// Extends a stale-plan error with the differences between the stale plan and a newly computed plan
+/// for the same changes.
 async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
     let failure =
         failure.state("nothing was changed").advice("review the differences and create a new plan");
@@ -206,8 +212,8 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
     failure.field("differences", lines.clone().into()).lines(lines)
 }
 
-/// Limits each node's inbound transfer rate. If that fails, the operation and the command both
-/// continue.
+/// Limits the operation's inbound transfer rate per node. A failure to set the limit only prints a
+/// warning.
 async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
     if let Err(failure) =
         op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await
@@ -216,7 +222,7 @@ async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rat
     }
 }
 
-/// Waits for an applied plan unless `--no-wait` is given, and prints the operation.
+/// Waits for the operation to finish, unless `--no-wait` was given, and then prints the operation.
 async fn finish(
     settings: &Settings,
     connection: &Connection,

@@ -14,7 +14,7 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, CommandResult, Envelope};
 use crate::printable::printable;
 use proto::format::counted;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Mode, QuorumMeaning, SetKeyspace};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -109,13 +109,14 @@ async fn set(
 ) -> Result<Exit, Failure> {
     let mode = mode.map(|mode| safety::wire_mode(mode).into());
     let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode };
-    propose::propose(settings, connection, vec![Wanted::SetKeyspace(set)], propose).await
+    propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
 }
 
 /// Separator between the parts of a comparison.
 const PART_SEPARATOR: &str = "   ";
 
-/// Describes the differences between two quorum settings on one line.
+/// Formats a one-line comparison of the guarantees under the current and the proposed quorum
+/// settings.
 fn compare(
     settings: &Settings,
     now: &QuorumMeaning,
@@ -150,8 +151,8 @@ fn read_guarantee(meaning: &QuorumMeaning) -> &'static str {
     }
 }
 
-/// Formats the settings that differ from `other`, such as `W3 strict`, or all of them if none
-/// differs.
+/// Formats the quorum settings that differ from `other`, such as `W3 strict`. If N, R and W are all
+/// the same, formats all three.
 fn format_quorum(one: &QuorumMeaning, other: &QuorumMeaning) -> String {
     let numbers = [('N', one.n, other.n), ('R', one.r, other.r), ('W', one.w, other.w)];
     let same = numbers.iter().all(|(_, one, other)| one == other);

@@ -63,8 +63,8 @@ struct StallTimer {
     since: Instant,
 }
 
-/// A snapshot of the counters that change whenever an operation makes progress, even by a single
-/// page.
+/// A snapshot of an operation's progress counters. At least one counter changes whenever the
+/// operation makes progress, even if only a single page was copied.
 #[derive(PartialEq)]
 struct ProgressSnapshot {
     state: i32,
@@ -104,7 +104,7 @@ impl StallTimer {
     }
 }
 
-/// The progress display for a wait.
+/// The progress display shown while waiting for an operation.
 enum WaitDisplay {
     Bar(ProgressBar),
     Lines(LineThrottle),
@@ -188,7 +188,8 @@ fn message(settings: &Settings, op: &Op) -> String {
     }
 }
 
-/// Formats the line under the progress bar, with the active transfers and the effect of Ctrl-C.
+/// Formats the line shown under the progress bar, which lists the active transfers and explains
+/// what Ctrl-C does.
 fn detail_line(settings: &Settings, op: &Op) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let moves = op.pairs.iter().flat_map(|pair| {
@@ -222,7 +223,8 @@ fn stall_error(settings: &Settings, op: &Op, limit: Duration) -> Failure {
     with_wait_advice(failure, op)
 }
 
-/// Adds context to the error for a wait that ended before the operation did.
+/// Extends an error from an interrupted wait with a note that the operation is still running and
+/// the commands to follow it.
 fn with_wait_advice(failure: Failure, op: &Op) -> Failure {
     failure
         .state("the operation continues in the cluster")

@@ -1,5 +1,5 @@
-//! `backup create`: reads the keyspaces a few partitions at a time. For a partition that an earlier
-//! backup contains, only the differences are read.
+//! `backup create`: reads each keyspace partition by partition, with limited concurrency. A
+//! partition that exists in an earlier backup is backed up incrementally.
 
 use super::folder::{BackupDirectory, StoredBackup};
 use super::manifest::{
@@ -37,7 +37,8 @@ const PAGE_KEYS: u32 = 1024;
 /// Maximum number of keys per batch get.
 const GET_KEYS: usize = 256;
 
-/// Number of files at which a partition is rewritten in full instead of incrementally.
+/// Maximum number of data files per partition. A partition that has reached the limit is backed up
+/// in full instead of incrementally.
 const FILES_MAX: usize = 8;
 
 pub(super) async fn run(
@@ -130,7 +131,7 @@ fn previous_keyspace_backup<'a>(
     Some((&before.path, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
-/// The state of one keyspace while it is being backed up.
+/// Copies one keyspace from the cluster into a new backup.
 struct KeyspaceCopier<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
@@ -194,7 +195,8 @@ impl KeyspaceCopier<'_> {
         Ok((part, read))
     }
 
-    /// Scans a partition and passes each page to `take`, along with whether the page is complete.
+    /// Scans a partition and calls `on_page` for each page. The first argument of the callback is
+    /// whether enough replicas responded for the page.
     async fn for_each_page(
         &self,
         partition: u32,
@@ -218,7 +220,7 @@ impl KeyspaceCopier<'_> {
         }
     }
 
-    /// Writes a key's values to the partition's file, creating the file on first use.
+    /// Writes a key's values to the partition's data file, which is created lazily.
     fn write_key(
         &self,
         file: &mut Option<Writer>,
@@ -237,7 +239,7 @@ impl KeyspaceCopier<'_> {
         Ok(())
     }
 
-    /// Records that a key is missing from the backup.
+    /// Marks the backup as incomplete because a key could not be backed up.
     fn mark_incomplete(&self) {
         self.is_complete.store(false, Ordering::Relaxed);
         self.pages.record_missing([]);
@@ -259,8 +261,9 @@ impl KeyspaceCopier<'_> {
         Ok(file.insert(writer))
     }
 
-    /// Reuses the partition's files from an earlier backup and adds the changes since then. Returns
-    /// `None` if the partition should be rewritten in full instead.
+    /// Backs up a partition incrementally, by reusing its files from an earlier backup and writing
+    /// the subsequent changes to a new file. Returns `None` if the partition should be backed up in
+    /// full instead.
     async fn copy_incrementally(
         &self,
         path: &Path,
@@ -330,8 +333,8 @@ impl KeyspaceCopier<'_> {
         reply.await.map(|reply| reply.outcomes)
     }
 
-    /// Returns the reply for a key. If the key could not be read, reports the error and marks the
-    /// backup incomplete.
+    /// Extracts the reply from the outcome of a get. If the get failed, prints the error, marks the
+    /// backup as incomplete and returns `None`.
     fn reply_or_report(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
         let detail = match outcome.outcome {
             Some(get_outcome::Outcome::Found(reply)) => return Some(reply),

@@ -26,7 +26,8 @@ pub(super) struct StoredBackup {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
-    /// The unused copy of the manifest, if that copy is corrupt.
+    /// The corrupt manifest file, if one of the backup's two manifest copies is corrupt. The other
+    /// copy is used.
     pub corrupt_manifest: Option<CorruptFile>,
 }
 
@@ -43,7 +44,8 @@ impl StoredBackup {
         }
     }
 
-    /// Narrows the backup to the keyspace that `--keyspace` names, if that option is given.
+    /// Restricts the backup to the keyspace given with `--keyspace`. Without that flag, returns the
+    /// backup unchanged.
     pub(super) fn select(mut self, settings: &Settings) -> Result<Self, Failure> {
         if !settings.has_keyspace_flag {
             return Ok(self);
@@ -63,7 +65,7 @@ impl StoredBackup {
         Ok(self)
     }
 
-    /// Fails if the backup is incomplete, unless the user has accepted that with `--force`.
+    /// Fails if the backup is incomplete, unless `--force=incomplete` was given.
     pub(super) fn check_complete(&self, which: &BackupSelector, exit: Exit) -> Result<(), Failure> {
         let Manifest { complete, missing, cluster, .. } = &self.manifest;
         if *complete || which.force == Some(BackupCheck::Incomplete) {
@@ -161,8 +163,8 @@ impl BackupDirectory {
         Ok(StoredBackup { id, path, manifest, corrupt_manifest: None })
     }
 
-    /// Returns the timestamp for a new backup, which is later than all existing backups even if the
-    /// clock has gone back.
+    /// Returns the timestamp for a new backup. The timestamp is later than that of every existing
+    /// backup, even if the system clock has moved backwards.
     pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
         let mut now_ms = now_ms();
         if let Some(last) = ids(&self.path)?.last() {
@@ -209,7 +211,8 @@ pub(super) fn read_all(folder: &Path) -> Result<Vec<Result<StoredBackup, Failure
     Ok(ids(folder)?.into_iter().map(read).collect())
 }
 
-/// Returns the selected backup, which is either inside the given directory or the directory itself.
+/// Loads the backup that the selector identifies. The selector's path may be a directory of backups
+/// or the directory of a single backup.
 pub(super) fn find(
     BackupSelector { dir, backup, .. }: &BackupSelector,
 ) -> Result<StoredBackup, Failure> {

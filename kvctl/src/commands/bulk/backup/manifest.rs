@@ -14,14 +14,15 @@ use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
 
-/// File name of the manifest's second copy, which exists because nothing can be restored without a
-/// manifest.
+/// File name of the redundant copy of the manifest. The manifest is stored twice because a backup
+/// cannot be restored without it.
 pub(super) const COPY_NAME: &str = "manifest.copy.json";
 
 /// Backup format version. Increment it when an older kvctl would misread new backups.
 const FORMAT: u32 = 1;
 
-/// Backups contain every value, so only their owner may read them.
+/// Permissions of backup files. Only the owner may read them, because a backup contains all user
+/// data.
 pub(super) const FILE_MODE: u32 = 0o600;
 pub(super) const DIRECTORY_MODE: u32 = 0o700;
 
@@ -46,8 +47,8 @@ pub(super) struct Manifest {
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct KeyspaceBackup {
     pub policy: KeyspaceSettings,
-    /// Whether the whole keyspace was read. If absent, only the backup-level `complete` flag is
-    /// known.
+    /// Whether the whole keyspace was read. If this field is absent, the `complete` flag of the
+    /// whole backup applies.
     pub complete: Option<bool>,
     /// The non-empty partitions.
     pub partitions: Vec<PartitionBackup>,
@@ -75,8 +76,8 @@ pub(super) struct PartitionBackup {
     pub partition: u32,
     pub keys: u64,
     pub value_bytes: u64,
-    /// The partition's data files. The first contains all keys, and each later file contains the
-    /// changes since the previous one.
+    /// The partition's data files, oldest first. The first file is a full snapshot, and each later
+    /// file contains the changes since the previous file.
     pub files: Vec<DataFile>,
 }
 
@@ -108,8 +109,8 @@ impl Manifest {
         }
     }
 
-    /// Reads the manifest of the backup in a directory, or its copy if the manifest is unreadable.
-    /// Also returns which of the two is corrupt, if either is.
+    /// Reads a backup's manifest, falling back to the redundant copy if the main file is
+    /// unreadable. Also returns the corrupt file, if one of the two files is corrupt.
     pub(super) fn read(backup: &Path) -> Result<(Self, Option<CorruptFile>), Failure> {
         let read = |name: &str| {
             let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;
@@ -170,7 +171,7 @@ impl Manifest {
     }
 }
 
-/// Creates a backup file that does not exist yet.
+/// Creates a backup file with owner-only permissions. Fails if the file already exists.
 pub(super) fn create_file(path: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(FILE_MODE).open(path)
 }
@@ -232,7 +233,7 @@ impl KeyspaceSettings {
     /// nodes.
     pub(super) fn to_keyspace(&self, name: &str, nodes: u32) -> Result<Keyspace, Failure> {
         let unknown = |what: &str| {
-            let what = format!("keyspace {} has an unknown setting: {what}", self.name);
+            let what = format!("keyspace {} in the backup has an unsupported setting value: {what}", self.name);
             Failure::new(Exit::Refused, "BACKUP_NEWER", what)
                 .why("the backup was created by a newer kvctl version")
                 .state("nothing was changed")

@@ -32,12 +32,12 @@ struct Line<'a> {
     expires_at_ms: Option<u64>,
 }
 
-/// A fingerprint that distinguishes the states of a key.
+/// A hash of a key's state, used to detect whether the key has changed since an earlier backup.
 pub(super) type Fingerprint = [u8; 16];
 
-/// Computes a key's fingerprint from its context and each value's expiry time and checksum. The
-/// context alone is not enough, because neither a touch nor a partial reset of a counter changes
-/// it.
+/// Computes a key's fingerprint from its causal context and the expiry time and checksum of each
+/// value. The context alone is not sufficient, because changing a TTL or partially resetting a
+/// counter leaves the context unchanged.
 pub(super) fn fingerprint(
     context: &[u8],
     values: impl IntoIterator<Item = (u64, u32)>,
@@ -147,7 +147,8 @@ struct KeyRecord {
 struct KeyReader {
     lines: BufReader<read::Decoder<'static, BufReader<File>>>,
     path: PathBuf,
-    /// A lookahead record, read to check whether it belongs to the previous key.
+    /// The lookahead record, which was read to find the end of the previous key's records and has
+    /// not been returned yet.
     ahead: Option<KeyRecord>,
 }
 
@@ -241,15 +242,16 @@ pub(super) fn read_fingerprints(
     Ok(marks)
 }
 
-/// An iterator that yields a backed-up keyspace's keys to `load`, taking each key from the newest
-/// file that has it.
+/// An iterator that yields the keys of a backed-up keyspace as input for `load`. If a key appears
+/// in several data files, the newest file takes precedence.
 pub(super) struct BackupItems {
     backup: PathBuf,
     parts: std::vec::IntoIter<PartitionBackup>,
     /// The unread files of the current partition, oldest first.
     files: Vec<DataFile>,
     keys: Option<KeyReader>,
-    /// Keys already found in newer files. Keys from the oldest file are not recorded.
+    /// Keys of the current partition that were already found in newer files. Keys from the oldest
+    /// file are not added, because no older file remains to be checked.
     seen: HashSet<Bytes>,
 }
 

@@ -101,8 +101,8 @@ pub(super) async fn run(
     Ok(Exit::from_outcomes(done, &exits))
 }
 
-/// Returns a line that identifies the backup, its cluster and the destination cluster. It includes
-/// IDs because cluster names need not be unique.
+/// Returns a line that identifies the backup, the source cluster and the destination cluster. The
+/// line includes the cluster IDs because cluster names are not necessarily unique.
 fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &ClusterView) -> String {
     let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);

@@ -13,23 +13,27 @@ const PARALLEL_MAX: usize = 8;
 /// Interval between latency samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum number of requests between two samples for the latency to be meaningful.
+/// Minimum number of requests that must occur between two samples for the measured latency to be
+/// meaningful.
 const REQUESTS_MIN: u64 = 50;
 
-/// Ratio of pause time to work time when requests are still slow at one partition at a time.
+/// Ratio of sleep time to work time, applied when latency remains high after concurrency has
+/// dropped to 1.
 const PAUSE_FACTOR: u32 = 3;
 
 /// The concurrency limit of one backup.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    /// Number of partitions to read concurrently. 0 means one partition, with pauses.
+    /// Number of partitions to read concurrently. The value 0 means that one partition is read,
+    /// with a sleep after each page.
     parallel: AtomicUsize,
     /// The p99 request latency before the backup started, or 0 if there were no requests.
     before_us: u64,
 }
 
 impl Throttle {
-    /// Creates a throttle that starts with one partition, or at full speed if the cluster is idle.
+    /// Creates a throttle. The initial concurrency is the maximum if the cluster is idle, and 1
+    /// otherwise.
     pub(super) fn new(view: &ClusterView) -> Self {
         let hot = view.nodes.iter().filter_map(|node| node.stats.as_ref()?.hot.as_ref());
         let is_idle = hot.map(|hot| hot.requests_per_second).sum::<f64>() < REQUESTS_MIN as f64;
@@ -43,7 +47,7 @@ impl Throttle {
         self.parallel.load(Ordering::Relaxed).max(1)
     }
 
-    /// Returns how long to pause after a page whose read took `took`.
+    /// Returns how long to sleep after reading a page, given the time that the read took.
     pub(super) fn pause_after(&self, took: Duration) -> Duration {
         match self.parallel.load(Ordering::Relaxed) {
             0 => took * PAUSE_FACTOR,
@@ -51,7 +55,8 @@ impl Throttle {
         }
     }
 
-    /// Continuously adjusts the concurrency to the request latency. Never returns.
+    /// Continuously adjusts the backup's concurrency based on the latency of client requests. Never
+    /// returns.
     pub(super) async fn adapt<T>(&self, connection: &Connection) -> T {
         let (mut before, mut estimate) =
             (None, LatencyEstimate { recent_us: 0, least_us: self.before_us });
@@ -76,13 +81,14 @@ impl Throttle {
 /// The controller's estimate of the request latency.
 #[derive(Debug, Default)]
 struct LatencyEstimate {
-    /// The smoothed p99 latency. `least_us` is the lowest value it has had.
+    /// The exponentially smoothed p99 latency, in microseconds.
     recent_us: u64,
     least_us: u64,
 }
 
 impl LatencyEstimate {
-    /// Returns the new concurrency, given the current one and the latest latency histogram.
+    /// Updates the estimate from the latest latency histogram and returns the new concurrency
+    /// limit.
     fn next(&mut self, parallel: usize, took: [u64; BUCKETS]) -> usize {
         if took.iter().sum::<u64>() < REQUESTS_MIN {
             return PARALLEL_MAX;
@@ -114,8 +120,8 @@ fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
     all
 }
 
-/// Returns the histogram of the requests between two samples. Saturates because a restarted node
-/// resets its counts.
+/// Returns the latency histogram of the requests served between two samples. The subtraction
+/// saturates because a node resets its counts when it restarts.
 fn histogram_delta(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
     std::array::from_fn(|at| now[at].saturating_sub(before[at]))
 }

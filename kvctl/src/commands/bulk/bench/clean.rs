@@ -46,8 +46,8 @@ async fn delete(settings: &Settings, connection: &Connection, key: Bytes) -> Res
     send(settings, connection, delete).await.map(drop)
 }
 
-/// Estimates the percentage scanned. Pages are in ring order, and a cursor starts with its ring
-/// position.
+/// Estimates the percentage of the keyspace scanned so far from the scan cursor. Pages are returned
+/// in ring order, and a cursor starts with its ring position.
 fn percent_scanned(next: &[u8]) -> u64 {
     next.first().map_or(100, |first| u64::from(*first) * 100 / 256)
 }

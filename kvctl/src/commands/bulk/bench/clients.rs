@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of concurrent connection attempts. A node closes some connections if too many
-/// open at once.
+/// Maximum number of concurrent connection attempts. A node drops connections if too many are
+/// opened concurrently.
 const CONNECTING_MAX: usize = 8;
 
 /// Back-off after a failed request.
@@ -57,7 +57,7 @@ pub(super) struct Client {
     transport: Transport,
 }
 
-/// An unmeasured task that is applied to every key.
+/// A task that is applied to every benchmark key outside the measurement window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyTask {
     Load,
@@ -100,8 +100,8 @@ impl Client {
         Err(failure)
     }
 
-    /// Sends the workload's requests until the schedule ends, and records those due at or after
-    /// `counted_from`.
+    /// Sends the workload's requests until the schedule ends. Only requests scheduled at or after
+    /// `measurement_start` are recorded in the statistics.
     pub(super) async fn measure(mut self, schedule: Arc<Schedule>, counted_from: Instant) -> Self {
         let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
         while let Some(due) = schedule.next().await {
@@ -171,8 +171,8 @@ impl Client {
         Ok((stored, seen))
     }
 
-    /// Backs off after a failure, and switches to another node if this one is unresponsive, as an
-    /// application would.
+    /// Backs off after a failed request. If the current node is unreachable or timed out, fails
+    /// over to the next node, as an application would.
     async fn recover(&mut self, failure: &Failure) {
         tokio::time::sleep(FAILURE_BACKOFF).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
@@ -184,7 +184,8 @@ impl Client {
         }
     }
 
-    /// Runs `chore` on keys claimed from the shared counter `next` until none remain.
+    /// Runs `task` on one key after another until all keys are done. Clients claim keys by
+    /// incrementing the shared counter `next`.
     pub(super) async fn process_keys(
         mut self,
         chore: KeyTask,

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
-/// Maximum number of keys that a workload may add to the initial set. After that, it overwrites
-/// existing keys.
+/// Maximum number of keys that a workload may insert in addition to the initial keys. At the limit,
+/// the workload overwrites existing keys instead.
 pub(super) const ADDED_MAX: u64 = 1_000_000;
 
 /// The put history of every key in a run. The puts of a key are numbered from 1.
@@ -31,7 +31,7 @@ pub(super) enum Fault {
 }
 
 impl Ledger {
-    /// Creates a ledger with `first` keys and capacity for `more` additional keys.
+    /// Creates a ledger with `initial_keys` keys and capacity for `extra_keys` additional keys.
     pub(super) fn new(first: u64, more: u64) -> Self {
         let keys = (0..first + more).map(|_| KeyState::default()).collect();
         Self { keys, allocated: AtomicU64::new(first) }
@@ -68,8 +68,8 @@ impl Ledger {
         self.keys[key as usize].acknowledged.load(SeqCst)
     }
 
-    /// Locks this key, or the next unlocked key, and returns it. This serializes the puts of a key,
-    /// so the last one is known.
+    /// Locks `key`, or the next unlocked key if `key` is already locked, and returns the locked
+    /// key. Locking serializes the puts to each key, so that its latest value is unambiguous.
     pub(super) fn lock(&self, key: u64) -> u64 {
         let given = self.allocated();
         let mut keys = (key..given).chain(0..key).cycle();
@@ -84,9 +84,9 @@ impl Ledger {
     }
 }
 
-/// Verifies the result of a get. `found` has the put number of each returned value, or `None` if no
-/// put wrote it. `before` is the last put acknowledged when the get began. A put with an unknown
-/// outcome may appear as a sibling.
+/// Verifies the result of a get. `found` contains the put number of each returned value, with
+/// `None` for a value that no put wrote. `last_acknowledged` is the last put that was acknowledged
+/// before the get began. A put whose outcome is unknown may appear as a sibling.
 pub(super) fn check_read(before: u32, found: &[Option<u32>]) -> Option<Fault> {
     match found.iter().copied().collect::<Option<Vec<u32>>>() {
         None => Some(Fault::Corrupt),

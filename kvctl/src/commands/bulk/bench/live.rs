@@ -1,4 +1,4 @@
-//! Benchmark progress: a bar on a terminal, timestamped lines otherwise.
+//! Displays benchmark progress, as a progress bar on a terminal and as timestamped lines otherwise.
 
 use super::stats::Counts;
 use crate::config::Settings;
@@ -62,7 +62,8 @@ impl Drop for LiveProgress {
     }
 }
 
-/// Summarizes the last interval of length `time`, such as `9120/s p50=1.2ms p99=4.9ms failed=0`.
+/// Formats a summary of the most recent interval, such as `9120/s p50=1.2ms p99=4.9ms failed=0`.
+/// `elapsed` is the length of the interval.
 pub(super) fn interval_summary(recent: &Counts, time: Duration) -> String {
     let answered = recent.total_histogram();
     let rate = answered.len() as f64 / time.as_secs_f64().max(0.001);
@@ -75,7 +76,8 @@ pub(super) fn quantile(latencies: &Histogram<u64>, q: f64) -> Option<u64> {
     (!latencies.is_empty()).then(|| latencies.value_at_quantile(q))
 }
 
-/// Formats a latency with three digits, such as `0.412ms`, `4.12ms`, `41.2ms` or `4.12s`.
+/// Formats a latency with about three significant digits, such as `0.412ms`, `4.12ms`, `41.2ms` or
+/// `4.12s`.
 pub(super) fn format_latency(us: u64) -> String {
     let (value, unit) = if us < 999_500 { (us as f64 / 1e3, "ms") } else { (us as f64 / 1e6, "s") };
     let digits = match value {

@@ -1,4 +1,5 @@
-//! Generates values that identify their put, so that reads can be verified byte for byte.
+//! Generates benchmark keys and values. Each value encodes the number of the put that wrote it, so
+//! that reads can be verified byte for byte.
 
 use super::rng::Rng;
 use crate::args::SizeRange;
@@ -10,7 +11,7 @@ pub(super) const PREFIX: &str = "kvctl-bench/";
 /// Length of the put number at the start of a verifiable value.
 pub(super) const NUMBER_BYTES: u32 = 4;
 
-/// The keys and values of one run.
+/// A deterministic generator of the keys and values of one benchmark run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Records {
     /// A random ID that distinguishes this run from others.
@@ -19,7 +20,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Returns the key with the given number.
+    /// Returns the benchmark key with the given index.
     pub(super) fn key(&self, number: u64) -> Bytes {
         format!("{}{number:010}", self.prefix()).into()
     }
@@ -49,8 +50,8 @@ impl Records {
         value.into()
     }
 
-    /// Returns the number of the put that wrote `value`, or `None` if no put of this run wrote it
-    /// to this key.
+    /// Returns the number of the put that wrote `value` to `key`, or `None` if no put in this run
+    /// wrote that value to the key.
     pub(super) fn identify_put(&self, key: u64, value: &[u8]) -> Option<u32> {
         let (number, _) = value.split_first_chunk()?;
         let put = u32::from_le_bytes(*number);

@@ -24,7 +24,7 @@ use proto::v1::{ClusterView, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The results of a run.
+/// The results of a benchmark run.
 pub(super) struct BenchResults {
     pub counts: Counts,
     /// Number of scheduled requests that were never sent because no client was free.
@@ -172,7 +172,8 @@ impl BenchResults {
         answer.print(settings)
     }
 
-    /// Returns exit code 11 if verification failed, or 12 if some requests failed.
+    /// Returns the exit code of the run: 11 if verification failed, 12 if some requests failed, and
+    /// 0 if all succeeded.
     pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
         let Counts { stale: old, corrupt: damaged, .. } = self.counts;
         let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));

@@ -53,7 +53,7 @@ fn density(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }
 
-/// Returns the integral of [`density`].
+/// Returns the integral of [`zipf_density`] from 1 to `x`.
 fn integral(x: f64) -> f64 {
     ((1.0 - SKEW) * x.ln()).exp_m1() / (1.0 - SKEW)
 }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Minimum interval between releases of due requests. A thread cannot wake up more often than this.
+/// Minimum interval at which the pacing thread releases due requests. A sleeping thread cannot wake
+/// up more often than this.
 const STEP: Duration = Duration::from_micros(100);
 
 /// The request schedule shared by all clients of a run.
@@ -19,9 +20,9 @@ pub(super) struct Schedule {
     fixed: Option<FixedRate>,
 }
 
-/// A fixed-rate schedule. A request waits if no client is free, and its latency is measured from
-/// its scheduled time. This avoids coordinated omission, in which a stalled cluster receives fewer
-/// requests and so is under-measured.
+/// A fixed-rate schedule. A request is queued if no client is free, and its latency is measured
+/// from its scheduled time. This avoids coordinated omission, where a stalled cluster receives
+/// fewer requests and the stall is underrepresented in the results.
 struct FixedRate {
     rate: u32,
     due: Arc<Semaphore>,
@@ -100,7 +101,7 @@ fn due_offset(number: u64, rate: u32) -> Duration {
     Duration::from_nanos((u128::from(number) * 1_000_000_000 / u128::from(rate)) as u64)
 }
 
-/// Returns the number of requests due before `time`.
+/// Returns the number of requests that are scheduled before the time offset `time`.
 fn count_due(time: Duration, rate: u32) -> u64 {
     (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000) as u64
 }

@@ -26,7 +26,8 @@ pub(super) struct CpuUsage {
 }
 
 impl CpuSample {
-    /// Samples the nodes at these addresses, in order, and this process.
+    /// Samples the CPU time of this process and of the nodes at `addresses`, preserving their
+    /// order.
     pub(super) async fn now(dial: &Dial, addresses: &[String]) -> Self {
         let by_nodes =
             join_all(addresses.iter().map(|address| node_cpu_seconds(dial, address))).await;

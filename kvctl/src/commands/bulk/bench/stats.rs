@@ -71,14 +71,14 @@ impl Counts {
         })
     }
 
-    /// Returns the number of failed requests for one operation, or for all operations if `of` is
-    /// `None`.
+    /// Returns the number of failed requests for `operation`, or for all operations if `operation`
+    /// is `None`.
     pub(super) fn failures(&self, of: Option<Operation>) -> u64 {
         let matching = self.failed.iter().filter(|((it, _), _)| of.is_none_or(|of| of == *it));
         matching.map(|(_, (_, count))| count).sum()
     }
 
-    /// Moves the counts from `other` into `self`.
+    /// Adds the counts in `other` to `self` and resets `other`.
     fn take(&mut self, other: &mut Self) {
         for (all, more) in self.latencies.iter_mut().zip(&mut other.latencies) {
             *all += &*more;
@@ -101,7 +101,7 @@ impl Stats {
         Self((0..SHARDS).map(|_| Mutex::new(Counts::new())).collect())
     }
 
-    /// Updates the counters in this client's shard.
+    /// Calls the closure with the counters of the shard that `client` is assigned to.
     pub(super) fn count(&self, client: usize, count: impl FnOnce(&mut Counts)) {
         count(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
     }
@@ -115,7 +115,8 @@ impl Stats {
         all
     }
 
-    /// Adds the counts recorded since the last call to `all`, and returns them.
+    /// Drains the counts recorded since the last call. The counts are added to `all` and also
+    /// returned.
     pub(super) fn drain(&self, all: &mut Counts) -> Counts {
         let recent = self.take();
         all.take(&mut recent.clone());

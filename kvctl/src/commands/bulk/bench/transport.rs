@@ -73,8 +73,8 @@ impl Transport {
         }
     }
 
-    /// Writes the value for a put, replacing the values that `context` covers, or all values if
-    /// there is no context.
+    /// Writes the generated value for a key and put number. The put replaces the values covered by
+    /// `context`, or all values if `context` is `None`.
     pub(super) async fn put(
         &mut self,
         options: &RequestOptions,

@@ -1,4 +1,5 @@
-//! Chooses the next request. Performs no I/O; the random number generator is an argument.
+//! Chooses the operation and key of each benchmark request. This module performs no I/O, and the
+//! caller supplies the random number generator.
 
 use super::ledger::Ledger;
 use super::rng::Rng;
@@ -50,7 +51,7 @@ impl Workload {
         Self { mix, distribution: distribution.unwrap_or(usual) }
     }
 
-    /// Returns whether the workload reads keys, which must then be loaded first.
+    /// Returns whether the workload reads keys. If it does, the keys must be loaded before the run.
     pub(super) fn has_reads(self) -> bool {
         self.mix != Mix::Put
     }
@@ -60,7 +61,7 @@ impl Workload {
         self.mix == Mix::D
     }
 
-    /// Chooses the next request.
+    /// Chooses the operation and key of the next request.
     pub(super) fn next(self, rng: &mut Rng, ledger: &Ledger) -> NextRequest {
         let percent = rng.below(100);
         let operation = match self.mix {

@@ -20,8 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Maximum number of keys per batch.
 const KEYS_MAX: usize = 256;
 
-/// Maximum number of get batches, and of put batches, in flight. New requests accumulate in the
-/// meantime.
+/// Maximum number of batches in flight, counted separately for gets and puts. At the limit, new
+/// requests accumulate for the next batch.
 const CALLS_MAX: usize = 4;
 
 /// Maximum size of a batched value. Larger values are sent individually.
@@ -36,18 +36,18 @@ pub(super) struct Batcher {
     puts: mpsc::UnboundedSender<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
 }
 
-/// The result of offering a put to a batch.
+/// The result of submitting a put to the batcher.
 #[allow(clippy::large_enum_variant, reason = "almost every put ends as `Done`")]
 pub(super) enum BatchOutcome {
     Done(put_outcome::Outcome),
-    /// The caller must send the put individually.
+    /// The put was not batched, so the caller must send it individually.
     NotSent,
-    /// The batch failed as a whole and may have been applied. The caller must resend the put as a
-    /// retry.
+    /// The batch request failed, so the put may or may not have been applied. The caller must
+    /// resend the put and mark it as a retry.
     Unknown,
 }
 
-/// The queued requests, which [`BatchQueue::send`] sends.
+/// The receiving end of a [`Batcher`], which holds the requests waiting to be sent.
 pub(super) struct BatchQueue {
     gets: mpsc::UnboundedReceiver<PendingRequest<Bytes, GetOutcome>>,
     puts: mpsc::UnboundedReceiver<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
@@ -83,7 +83,8 @@ impl Batcher {
 }
 
 impl BatchQueue {
-    /// Sends queued requests until the [`Batcher`] is dropped. A get waits for `r` replicas.
+    /// Sends the queued requests in batches until the [`Batcher`] is dropped. Gets use a read
+    /// quorum of `r`.
     pub(super) async fn send(
         self,
         settings: &Settings,
@@ -144,8 +145,8 @@ pub(super) fn put_request(
     }
 }
 
-/// Sends requests in batches and distributes the responses. A caller without a response sees its
-/// channel close.
+/// Sends queued requests in batches and delivers each response to its caller. If a request gets no
+/// response, its response channel is closed.
 async fn run_batches<Q, A, F>(
     mut queue: mpsc::UnboundedReceiver<PendingRequest<Q, A>>,
     send: impl Fn(Vec<Q>) -> F,

@@ -1,7 +1,8 @@
 //! The expiry of a loaded value.
 
-/// Largest difference at which two expiry times count as equal. A put carries a TTL rather than a
-/// timestamp, so the stored expiry is later than the requested one by the latency of the request.
+/// Maximum difference between two expiry times that are considered equal. A put carries a TTL
+/// rather than a timestamp, so the stored expiry is later than the requested expiry by the latency
+/// of the request.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
 
 /// The expiry that a source specifies for a value. Within a variant, earlier expiries sort first.
@@ -42,8 +43,8 @@ impl Expiry {
         }
     }
 
-    /// Returns whether a stored value already has this expiry. A TTL never matches, because it
-    /// restarts with every write.
+    /// Returns whether this expiry is equivalent to the expiry of a stored value. A relative TTL
+    /// never matches, because it restarts with every write.
     pub(super) fn matches(self, stored: Self) -> bool {
         match (self, stored) {
             (Self::At(at_ms), Self::At(stored_ms)) => at_ms.abs_diff(stored_ms) <= TOLERANCE_MS,
@@ -52,7 +53,8 @@ impl Expiry {
         }
     }
 
-    /// Returns whether a value written at `now_ms` with this expiry would outlive a stored one.
+    /// Returns whether a value written at `now_ms` with this expiry would expire later than a value
+    /// with the `stored` expiry.
     pub(super) fn outlives(self, stored: Self, now_ms: u64) -> bool {
         let end = |expiry: Self| match expiry {
             Self::At(at_ms) => at_ms,

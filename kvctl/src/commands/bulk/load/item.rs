@@ -7,8 +7,8 @@ use crate::value::SENDABLE_BYTES_MAX;
 use bytes::Bytes;
 use std::path::PathBuf;
 
-/// Maximum source text length of one value: the largest sendable value in base64, plus its key and
-/// context.
+/// Maximum length of the source text for one value. It allows for the largest sendable value
+/// encoded in base64, plus its key and context.
 pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 * 1024;
 
 /// One key to load.
@@ -16,7 +16,8 @@ pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 *
 pub(crate) struct Item {
     pub key: Bytes,
     pub values: Values,
-    /// Whether these are all of the key's values. An adjacent unreadable line may contain another.
+    /// Whether `values` is known to contain all of the key's values. It is false if an adjacent
+    /// line could not be parsed, because that line may contain a sibling.
     pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<Bytes>,

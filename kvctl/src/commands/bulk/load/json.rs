@@ -3,7 +3,7 @@
 use super::item::TEXT_BYTES_MAX;
 use std::io::{self, BufRead, Read};
 
-/// The source text of one object, or the malformed text in its place.
+/// The source text of one JSON object, which may be malformed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ObjectText {
     pub text: Vec<u8>,
@@ -11,8 +11,8 @@ pub(super) struct ObjectText {
     pub line: u64,
 }
 
-/// A reader that yields the objects of a source in order. Malformed input invalidates only the line
-/// it ends on, or its array element.
+/// A reader that yields the JSON objects of a source in order. A syntax error invalidates only the
+/// affected line or array element, and reading continues after it.
 pub(super) struct ObjectReader<R> {
     source: R,
     /// The current line number.
@@ -24,7 +24,7 @@ pub(super) struct ObjectReader<R> {
     open_array: Option<u64>,
 }
 
-/// The way in which an object's text ends.
+/// The reason that the reader stopped reading an object's text.
 #[derive(PartialEq, Eq)]
 enum ObjectEnd {
     Complete,
@@ -65,7 +65,7 @@ impl<R: BufRead> ObjectReader<R> {
         Ok(Some(piece))
     }
 
-    /// Skips the separators between objects and returns the next byte.
+    /// Skips the separators between objects and returns the next byte without consuming it.
     fn skip_separators(&mut self) -> io::Result<Option<u8>> {
         loop {
             let Some(byte) = self.peek()? else { return Ok(None) };
@@ -138,8 +138,8 @@ impl<R: BufRead> ObjectReader<R> {
         }
     }
 
-    /// Returns whether the text after an object is valid: the end of the line, another object or,
-    /// in an array, any next element.
+    /// Returns whether the object just read is followed by valid text. Valid text is the end of the
+    /// line, another object, or the next element of the enclosing array.
     fn has_valid_terminator(&mut self) -> io::Result<bool> {
         loop {
             match self.peek()? {
@@ -193,11 +193,12 @@ impl<R: BufRead> ObjectReader<R> {
     }
 }
 
-/// Fails if the text is longer than any valid value, which means that the object is not terminated.
+/// Fails if the text is longer than any valid value could be, which usually indicates an
+/// unterminated object.
 fn check_length(text: &[u8]) -> io::Result<()> {
     match text.len() {
         0..=TEXT_BYTES_MAX => Ok(()),
-        _ => Err(io::Error::other("the object that starts here exceeds the maximum value size")),
+        _ => Err(io::Error::other("the JSON object exceeds the maximum value size")),
     }
 }
 

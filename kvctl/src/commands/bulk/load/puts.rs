@@ -1,4 +1,5 @@
-//! Computes the puts that make a key match the source. Performs no I/O.
+//! Computes the puts needed to make a key's stored values match the source. This module performs no
+//! I/O.
 
 use super::expiry::Expiry;
 use super::item::Value;
@@ -12,37 +13,38 @@ use sha2::{Digest, Sha256};
 /// The action to take for a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyAction {
-    /// The key has values that must be left unchanged.
+    /// The key is skipped because it has existing values that must not be changed.
     Skip,
     /// The key already matches the source.
     UpToDate,
     /// The key would need several values, but the keyspace holds only one per key.
     NeedsSiblings,
-    /// The key would gain an integer alongside an existing integer that is not in the source.
+    /// Loading would add an integer as a sibling of an existing integer that is not in the source,
+    /// which would inflate a counter.
     InflatesCounter,
     /// The puts to send, in order.
     Put(Vec<Put>),
 }
 
-/// A value to write and the context that it replaces.
+/// A put to send, consisting of a value and the causal context of the values that it replaces.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Put {
     pub value: Bytes,
     pub expiry: Expiry,
     pub context: Bytes,
-    /// The context to retry with if the key cannot take another sibling.
+    /// The causal context to retry with if the key has reached its sibling limit.
     pub fallback_context: Option<Bytes>,
     /// A 16-byte ID derived from the put's contents. A repeated load produces the same ID, so the
     /// put is deduplicated even if the first attempt is still in flight.
     pub request_id: Bytes,
 }
 
-/// The desired state of a key, with its values sorted. Equal values count separately, because they
-/// may be different nodes' parts of a counter.
+/// The state that a key should have after loading. The values are sorted. Duplicate values are
+/// kept, because they may be different nodes' contributions to a counter.
 pub(super) struct DesiredState<'a> {
     pub key: &'a [u8],
     pub values: &'a [Value],
-    /// Whether the key must end up with no other values.
+    /// Whether `values` is known to contain all of the key's values in the source.
     pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<&'a Bytes>,
@@ -54,8 +56,8 @@ pub(super) struct DesiredState<'a> {
     pub protects_counters: bool,
 }
 
-/// Compares a key's stored values with the desired ones and returns the action to take. `proven`
-/// means that the stored values are on as many replicas as a put would require.
+/// Compares a key's stored values with the desired values and returns the action to take.
+/// `has_write_quorum` is true if the stored values are known to be on at least W replicas.
 pub(super) fn plan_key(
     policy: OnConflict,
     found: &GetReply,
@@ -151,8 +153,9 @@ pub(super) fn plan_key(
     KeyAction::Put(puts.collect())
 }
 
-/// Reduces identical siblings, such as concurrent adds of a set member, to the one that expires
-/// last. Equal numbers are kept because they may be the parts of a counter. `values` is sorted.
+/// If all values are identical, keeps only the value that expires last. Identical siblings result
+/// from concurrent adds of a set member, for example. Identical integers are all kept, because they
+/// may be contributions to a counter. `values` must be sorted.
 pub(super) fn merge_identical(values: &mut Vec<Value>) {
     if let [first, .., last] = &values[..]
         && first.bytes == last.bytes
@@ -162,14 +165,15 @@ pub(super) fn merge_identical(values: &mut Vec<Value>) {
     }
 }
 
-/// Reduces empty values to the one that expires last, which is how a get shows them. `values` is
-/// sorted.
+/// Removes all empty values except the one that expires last, which matches what a get returns.
+/// `values` must be sorted.
 pub(super) fn merge_empty(values: &mut Vec<Value>) {
     let empty = values.iter().take_while(|value| value.bytes.is_empty()).count();
     values.drain(..empty.saturating_sub(1));
 }
 
-/// Replaces several integers with their sum, which expires with the last of them.
+/// Replaces multiple integer values with their sum. The sum gets the latest expiry of the integers
+/// that it replaces.
 pub(super) fn sum_integers(values: &mut Vec<Value>) -> Result<(), Failure> {
     let Some(sum) = counter::sum_of_parts(values.iter().map(|value| &value.bytes[..])) else {
         return Ok(());
@@ -212,7 +216,8 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// A model of a stored key. A context is a bit set of the writes that were seen.
+    /// A model of a stored key for property tests. A causal context is modelled as a bit set of the
+    /// observed writes.
     #[derive(Clone, Debug, Default)]
     struct ModelKey {
         seen: u64,

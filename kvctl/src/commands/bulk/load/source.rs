@@ -21,8 +21,8 @@ use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::Path;
 
-/// Maximum number of siblings grouped into one item. This limit and the byte limit below exceed
-/// what any keyspace accepts.
+/// Maximum number of siblings grouped into one item. This limit and `SIBLINGS_BYTES_MAX` are both
+/// higher than what any keyspace accepts.
 const SIBLINGS_MAX: usize = 1024;
 const SIBLINGS_BYTES_MAX: u64 = TEXT_BYTES_MAX as u64;
 
@@ -31,7 +31,7 @@ const STDIN: &str = "standard input";
 /// Maximum number of bytes inspected to detect the input format.
 const HEAD_BYTES_MAX: u64 = 64 * 1024;
 
-/// The items to load.
+/// An opened input source, consisting of the items to load and the source's size.
 pub(crate) struct Source {
     pub items: Items,
     /// The size of the source in bytes, if known.
@@ -41,7 +41,8 @@ pub(crate) struct Source {
 /// An iterator over the items to load, which ends at the first error.
 pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, Failure>> + Send>;
 
-/// Opens the source selected by the arguments. Reads the first bytes, so it may block on a pipe.
+/// Opens the input source selected by the arguments. This may block on a pipe, because it reads the
+/// first bytes to detect the format.
 pub(super) fn open(args: &Load) -> Result<Source, Failure> {
     if let Some(folder) = &args.tree {
         let prefix = key::prefix(args.prefix.clone());
@@ -131,7 +132,8 @@ const COMPRESSED_FORMATS: [(&[u8], &str); 2] =
 /// The magic bytes of Excel workbooks.
 const WORKBOOK_MAGIC: &[u8] = b"PK\x03\x04";
 
-/// Returns the next non-blank line, and appends it and the skipped lines to `head`.
+/// Returns the next non-blank line. Every line read, including skipped blank lines, is also
+/// appended to `head`.
 fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>> {
     loop {
         let start = head.len();
@@ -143,8 +145,8 @@ fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>>
     }
 }
 
-/// Returns whether a line starts a JSON object or an array of objects. A table column may be named
-/// `[id]`, so `[` is not enough.
+/// Returns whether a line starts a JSON object or an array of objects. A leading `[` alone is not
+/// sufficient, because a table column may have a name such as `[id]`.
 fn starts_json(line: &[u8]) -> bool {
     match line.trim_ascii_start() {
         [b'{', ..] => true,
@@ -165,7 +167,8 @@ fn missing_key_column_error(name: &str, names: &[String]) -> Failure {
 struct JsonItems<R> {
     objects: ObjectReader<R>,
     columns: Option<Columns>,
-    /// A lookahead item, read to check whether it belongs to the previous key.
+    /// The lookahead item, which was read to find the end of the previous key's siblings and has
+    /// not been returned yet.
     ahead: Option<Result<Item, Failure>>,
     /// The key of the previous line, if that line was invalid.
     invalid_key: Option<Bytes>,
@@ -221,7 +224,8 @@ impl<R: BufRead> Iterator for JsonItems<R> {
 /// Placeholder for an unreadable key.
 const NO_KEY: Bytes = Bytes::new();
 
-/// Returns the key of an invalid line that has no context and so cannot be matched to its siblings.
+/// Returns the item's key if its line is invalid and has no causal context. Such a line cannot be
+/// matched to its siblings.
 fn unmatched_key(item: &Item) -> Option<Bytes> {
     (matches!(item.values, Values::Invalid(_)) && item.context.is_none()).then(|| item.key.clone())
 }
@@ -234,8 +238,8 @@ fn is_sibling(item: &Item, next: &Item) -> bool {
     item.key == next.key && item.context == next.context
 }
 
-/// Adds a sibling to an item. One invalid sibling invalidates the item, because loading only the
-/// others would replace it.
+/// Adds a sibling to an item. If any sibling is invalid, the whole item becomes invalid, because
+/// loading only the valid siblings would overwrite the stored copy of the invalid one.
 fn add_sibling(item: &mut Item, next: Item) {
     item.source_bytes += next.source_bytes;
     item.unknown_fields.extend(next.unknown_fields);
@@ -270,8 +274,8 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    /// Parses an object and collects the names of its unknown fields. Only an object that has such
-    /// fields is parsed twice.
+    /// Parses a JSON object and appends the names of its unknown fields to `unknown_fields`. An
+    /// object is parsed a second time only if the strict parse fails.
     fn parse(piece: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
         parse(piece).or_else(|failure| {
             let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
@@ -297,11 +301,11 @@ impl<'a> Line<'a> {
         match (self.expires_at_ms, self.ttl) {
             (Some(_), Some(_)) => Err(Failure::usage("ttl and expires_at_ms cannot be combined")),
             (Some(at_ms), None) => at_ms.get().parse().map(Expiry::from_timestamp).map_err(|_| {
-                Failure::usage(format!("expires_at_ms {at_ms} is not a time in Unix milliseconds"))
+                Failure::usage(format!("invalid expires_at_ms {at_ms}: expected a Unix timestamp in milliseconds"))
             }),
             (None, Some(text)) => {
                 ttl::parse(&json_text(text)?).map(Expiry::from_ttl).ok_or_else(|| {
-                    Failure::usage(format!("ttl {text} is invalid; it must be {}", ttl::WANTED))
+                    Failure::usage(format!("invalid ttl {text}: expected {}", ttl::WANTED))
                 })
             }
             // A line with a context comes from a dump, which omits the expiry of a permanent value.
@@ -311,7 +315,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// A key, its context, and its value, which may be invalid.
+/// The key, causal context and value parsed from one line. The value is an error if it is invalid.
 type ParsedLine = (Bytes, Option<Bytes>, Result<Value, Failure>);
 
 fn parse_item(piece: &ObjectText, columns: Option<&Columns>) -> Item {
@@ -407,7 +411,8 @@ mod tests {
         items.map(Result::unwrap).collect()
     }
 
-    /// Formats each item as `key=value+value`, with `…` if there may be more values, or as `bad`.
+    /// Formats each item as `key=value+value`, with a trailing `…` if the item may be incomplete.
+    /// An invalid item is formatted as `bad`.
     fn summarize(items: &[Item]) -> Vec<String> {
         let shown = |item: &Item| match &item.values {
             Values::InMemory(values) => {

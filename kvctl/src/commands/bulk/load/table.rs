@@ -10,7 +10,7 @@ use serde::Serializer;
 use std::io::{self, BufRead, Read};
 
 /// The supported column separators. Semicolons are common in locales that use a decimal comma. The
-/// separator chosen is the one that splits the header into the requested columns.
+/// reader picks the separator that splits the header row into the requested columns.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// An iterator that yields the rows of a table as keys and values.
@@ -201,19 +201,19 @@ impl Row {
     }
 }
 
-/// A reader that splits a table into rows. It counts lines and detects an unclosed quote, which
-/// would otherwise turn the rest of the table into one field.
+/// A reader that splits a table into rows. It tracks line numbers and detects an unclosed quote,
+/// which would otherwise turn the rest of the table into a single field.
 struct RowReader<R> {
     source: R,
     parser: csv_core::Reader,
     separator: u8,
     /// The line terminator.
     newline: u8,
-    /// The last line read, of which `used` bytes have been consumed.
+    /// The most recently read line. Its first `used` bytes have already been consumed.
     text: Vec<u8>,
     used: usize,
     line: u64,
-    /// The line on which the last row starts.
+    /// The line number on which the most recently read row starts.
     row_start_line: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The keyspace that a load writes to, and which values it can store.
+//! The destination keyspace of a load, and validation of values against its settings.
 
 use super::expiry::{Expiry, TOLERANCE_MS};
 use super::item::Value;
@@ -10,7 +10,7 @@ use crate::time::{now_ms, rfc3339};
 use proto::ttl;
 use proto::v1::{Conflicts, Keyspace, Mode};
 
-/// The destination keyspace and the clock of its cluster.
+/// The destination keyspace of a load, together with the clock offset of its cluster.
 pub(super) struct Target {
     pub keyspace: Keyspace,
     /// Offset of the cluster's clock from the local clock. Expiry times are in cluster time.
@@ -41,17 +41,17 @@ impl Target {
         self.keyspace.mode() == Mode::Linearizable
     }
 
-    /// Returns whether a key can hold several values. Otherwise every put replaces the stored
-    /// value.
+    /// Returns whether the keyspace can store multiple values (siblings) per key. If it cannot,
+    /// every put replaces the stored value.
     pub(super) fn keeps_siblings(&self) -> bool {
         !self.is_linearizable() && self.keyspace.conflicts() != Conflicts::Newest
     }
 
-    /// Returns the error for a key that would need several values in a keyspace that holds only
-    /// one.
+    /// Builds the error for a key that has multiple values when the keyspace can store only one
+    /// value per key.
     pub(super) fn siblings_unsupported(&self, key: &[u8], source_values: usize) -> Failure {
         let (key, name) = (key::show(key), &self.keyspace.name);
-        let what = format!("{key} needs several values, but keyspace {name} holds one per key");
+        let what = format!("cannot load multiple values for {key}: keyspace {name} holds one per key");
         let (why, advice) = match source_values {
             1 => (
                 "the key already has another value, which must be kept because of --on-conflict \
@@ -86,8 +86,8 @@ impl Target {
         }
     }
 
-    /// Drops expired values, applies the default TTL and enforces the maximum TTL. Returns whether
-    /// an expiry was shortened, which only happens with `cap_ttl`.
+    /// Removes expired values, applies the keyspace's default TTL and enforces its maximum TTL.
+    /// Returns whether any expiry was shortened, which happens only if `cap_ttl` is set.
     pub(super) fn admit(&self, values: &mut Vec<Value>, cap_ttl: bool) -> Result<bool, Failure> {
         let Keyspace { ttl_ms, ttl_max_ms, .. } = self.keyspace;
         let (now_ms, mut is_capped) = (self.now_ms(), false);

@@ -26,7 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Maximum number of members per batch.
 const BATCH: usize = 256;
 
-/// Maximum number of concurrent deletes. There is no batch delete call.
+/// Maximum number of concurrent deletes. Members are deleted individually because the API has no
+/// batch delete.
 const DELETES_MAX: usize = 64;
 
 /// Maximum number of failed members listed in human-readable output.
@@ -39,7 +40,8 @@ pub(crate) struct SetChangeOutput {
     set: String,
     set_b64: String,
     keyspace: String,
-    /// Number of members added or removed, including those that were already present or absent.
+    /// Number of members processed, including members that were already present (for `sadd`) or
+    /// already absent (for `srem`).
     members: usize,
 }
 
@@ -140,7 +142,8 @@ impl SetChange<'_> {
         Ok(keys.iter().map(outcome).collect())
     }
 
-    /// Returns the keys that have a non-empty value, which an add would overwrite.
+    /// Returns the subset of `keys` that have a non-empty value. Adding such a key as a set member
+    /// would overwrite its value.
     async fn keys_with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let (mut rest, mut found) = (keys, HashSet::new());
         while !rest.is_empty() {

@@ -23,7 +23,8 @@ pub(super) struct Set {
 }
 
 impl Set {
-    /// Looks up a set's key prefix. Fails early if the keyspace does not support sets.
+    /// Resolves a set name to its key prefix, using the keyspace's group delimiter. Fails if the
+    /// keyspace does not support sets.
     pub(super) async fn find(
         settings: &Settings,
         connection: &Connection,
@@ -64,8 +65,8 @@ impl Set {
         &key[self.prefix.len()..]
     }
 
-    /// Returns the deduplicated keys of the given members. Two concurrent puts of the same key
-    /// would create siblings.
+    /// Returns the keys of the given members, without duplicates. Duplicates are removed because
+    /// two concurrent puts of the same key would create siblings.
     pub(super) async fn keys(&self, given: Members) -> Result<BTreeSet<Bytes>, Failure> {
         let mut members: Vec<Vec<u8>> = given.members.into_iter().map(OsString::into_vec).collect();
         for text in &given.member_b64 {
