@@ -34,8 +34,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the commit for `--version`. Only release builds query git, because tracking `HEAD`
-/// rebuilds the whole workspace after every commit.
+/// Returns the commit hash that `--version` prints. Only release builds query git, because watching
+/// `HEAD` would rebuild the whole workspace after every commit.
 fn commit() -> Option<String> {
     println!("cargo:rerun-if-env-changed=KVD_COMMIT");
     if let Some(commit) = env::var("KVD_COMMIT").ok().filter(|commit| !commit.is_empty()) {

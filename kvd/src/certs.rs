@@ -68,8 +68,8 @@ pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Generates node and client certificates in `dir`. Also generates the CA that signs them, unless
-/// it already exists.
+/// Generates node and client certificates in `dir`. The signing CA is also generated if `dir` does
+/// not already contain one.
 pub fn generate(
     dir: &Path,
     nodes: &[String],
@@ -112,9 +112,9 @@ fn load_or_create_ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
         let pair = KeyPair::from_pem(&read(&key)?)
-            .with_context(|| format!("{} is not a valid private key", key.display()))?;
+            .with_context(|| format!("invalid CA private key in {}", key.display()))?;
         return Issuer::from_ca_cert_pem(&read(&cert)?, pair)
-            .with_context(|| format!("{} is not a valid CA certificate", cert.display()));
+            .with_context(|| format!("invalid CA certificate in {}", cert.display()));
     }
     let mut params = params(Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -161,8 +161,8 @@ fn params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
     Ok(params)
 }
 
-/// Writes a file. An existing file keeps its owner and mode, so that the account running the node
-/// can still read it.
+/// Writes a PEM file. An existing file keeps its owner and mode, so that the account that runs the
+/// node can still read it.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     proto::file::write(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))

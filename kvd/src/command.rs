@@ -1,4 +1,4 @@
-//! Runs the command that the arguments select.
+//! Dispatches the command line to a subcommand, or runs a node.
 
 use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, inspect};
 use crate::{certs, dev, server};

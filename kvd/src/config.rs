@@ -272,20 +272,20 @@ struct ConfigFile {
     advertise: Option<AdvertisedAddress>,
     metrics_listen: Option<ListenAddress>,
     data_dir: Option<PathBuf>,
-    #[serde(default, deserialize_with = "cache_mib")]
+    #[serde(default, deserialize_with = "deserialize_cache_mib")]
     cache_mib: Option<u32>,
-    #[serde(default, deserialize_with = "write_buffer_mib")]
+    #[serde(default, deserialize_with = "deserialize_write_buffer_mib")]
     write_buffer_mib: Option<u32>,
-    #[serde(default, deserialize_with = "hint_mib")]
+    #[serde(default, deserialize_with = "deserialize_hint_mib")]
     hint_mib: Option<u32>,
-    #[serde(default, deserialize_with = "disk_warn_percent")]
+    #[serde(default, deserialize_with = "deserialize_disk_warn_percent")]
     disk_warn_percent: Option<u8>,
-    #[serde(default, deserialize_with = "disk_full_percent")]
+    #[serde(default, deserialize_with = "deserialize_disk_full_percent")]
     disk_full_percent: Option<u8>,
     scrub_every: Option<Interval>,
-    #[serde(default, deserialize_with = "scrub_mib_per_second")]
+    #[serde(default, deserialize_with = "deserialize_scrub_mib_per_second")]
     scrub_mib_per_second: Option<u32>,
-    #[serde(default, deserialize_with = "transfer_mib_per_second")]
+    #[serde(default, deserialize_with = "deserialize_transfer_mib_per_second")]
     transfer_mib_per_second: Option<u32>,
     repair_every: Option<Interval>,
     gc_after: Option<Interval>,
@@ -299,17 +299,17 @@ struct ConfigFile {
     allowed_origins: Option<AllowedOrigins>,
     allowed_hosts: Option<AllowedHosts>,
     connection_age: Option<Interval>,
-    #[serde(default, deserialize_with = "connections_max")]
+    #[serde(default, deserialize_with = "deserialize_connections_max")]
     connections_max: Option<u32>,
-    #[serde(default, deserialize_with = "connections_per_address_max")]
+    #[serde(default, deserialize_with = "deserialize_connections_per_address_max")]
     connections_per_address_max: Option<u32>,
-    #[serde(default, deserialize_with = "connects_per_second_max")]
+    #[serde(default, deserialize_with = "deserialize_connects_per_second_max")]
     connects_per_second_max: Option<u32>,
-    #[serde(default, deserialize_with = "client_mib")]
+    #[serde(default, deserialize_with = "deserialize_client_mib")]
     client_mib: Option<u32>,
     log: Option<String>,
     log_format: Option<LogFormat>,
-    #[serde(default, deserialize_with = "log_slow_ms")]
+    #[serde(default, deserialize_with = "deserialize_log_slow_ms")]
     log_slow_ms: Option<u32>,
 }
 
@@ -338,10 +338,10 @@ pub struct Config {
     pub transfer_bytes_per_second: u64,
     /// Interval between anti-entropy rounds with each peer, or `None` to disable them.
     pub repair_every: Option<Duration>,
-    /// How long every primary replica must hold a tombstone before it is removed, or `None` to keep
-    /// tombstones forever.
+    /// The tombstone grace period: how long every primary replica must hold a tombstone before it
+    /// is collected. `None` disables tombstone collection.
     pub gc_after: Option<Duration>,
-    /// The protocol level to announce.
+    /// The protocol level that this node announces to its peers.
     pub protocol_level: Level,
     /// The TLS certificate and key files, or `None` if TLS is disabled.
     pub tls: Option<TlsFiles>,
@@ -359,7 +359,7 @@ pub struct Config {
     pub log: String,
     /// The log output format.
     pub log_format: LogFormat,
-    /// Latency above which client requests are logged, in milliseconds. 0 disables the slow request
+    /// The latency threshold for the slow request log, in milliseconds. A value of 0 disables the
     /// log.
     pub log_slow_ms: u32,
     /// Whether to shut down when standard input is closed.
@@ -373,7 +373,7 @@ pub enum ConfigError {
     #[error("cannot read configuration file {0}: {1}")]
     Read(PathBuf, std::io::Error),
     /// The configuration file is invalid. The message quotes the offending line.
-    #[error("configuration file {0} is not valid\n{1}")]
+    #[error("invalid configuration file {0}\n{1}")]
     Parse(PathBuf, String),
     /// A setting or a combination of settings is not allowed.
     #[error("{0}")]
@@ -403,7 +403,7 @@ impl Config {
         let access = flags.access.or(file.access);
         if access.is_some() && tls.is_none() {
             return Err(ConfigError::Combination(
-                "--access needs --tls-cert, --tls-key and --tls-ca, because clients are \
+                "--access requires --tls-cert, --tls-key and --tls-ca, because clients are \
                  identified by their certificates",
             ));
         }
@@ -492,7 +492,8 @@ impl Config {
     }
 }
 
-/// Validates that the certificate, key and CA are either all set or all unset.
+/// Builds the TLS file configuration. Fails unless the certificate, key and CA are either all set
+/// or all unset.
 fn tls_files(
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -503,8 +504,8 @@ fn tls_files(
         (Some(cert), Some(key), Some(ca)) => Ok(Some(TlsFiles { cert, key, ca, client_ca })),
         (None, None, None) if client_ca.is_none() => Ok(None),
         _ => Err(ConfigError::Combination(
-            "TLS needs all of --tls-cert, --tls-key and --tls-ca, because a node both presents \
-             its own certificate and verifies those of its peers",
+            "TLS requires all of --tls-cert, --tls-key and --tls-ca, because a node must present \
+             its own certificate and verify its peers' certificates",
         )),
     }
 }
@@ -605,7 +606,7 @@ impl FromStr for ListenAddress {
     fn from_str(text: &str) -> Result<Self, String> {
         text.parse()
             .map(Self)
-            .map_err(|_| format!("{text:?} is not IP:PORT, such as 127.0.0.1:7400"))
+            .map_err(|_| format!("invalid listen address {text:?}: expected IP:PORT, such as 127.0.0.1:7400"))
     }
 }
 
@@ -621,12 +622,13 @@ impl FromStr for AdvertisedAddress {
         let port = port.and_then(|(_, port)| port.parse::<u16>().ok()).filter(|port| *port > 0);
         match port {
             Some(_) => Ok(Self(text.to_owned())),
-            None => Err(format!("{text:?} is not HOST:PORT, such as db1.example.net:7400")),
+            None => Err(format!("invalid advertised address {text:?}: expected HOST:PORT, such as \
+                 db1.example.net:7400")),
         }
     }
 }
 
-/// A configurable interval, or `None` if it is set to `off`.
+/// An interval setting. It holds `None` if the setting is `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Interval(Option<Duration>);
 
@@ -647,15 +649,15 @@ impl FromStr for Interval {
         match proto::duration::parse(text).filter(|interval| allowed.contains(interval)) {
             Some(interval) => Ok(Self(Some(interval))),
             None => Err(format!(
-                "{text:?} is not a valid duration: expected 1s to 36500d, such as 12h or 7d, \
-                     or off"
+                "invalid duration {text:?}: expected off or a duration from 1s to 36500d, such \
+                 as 12h or 7d"
             )),
         }
     }
 }
 
-/// Implements `Deserialize` through `FromStr`, so that the file and the flags report the same
-/// errors.
+/// Implements `Deserialize` through `FromStr`, so that a setting produces the same error message in
+/// the configuration file as on the command line.
 macro_rules! deserialize_from_text {
     ($($name:ident),*) => {$(
         impl<'de> Deserialize<'de> for $name {
@@ -706,10 +708,10 @@ mod tests {
     #[test]
     fn invalid_value_error_names_file_line_key_and_allowed_range() {
         for (text, expected) in [
-            ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "is not IP:PORT"][..]),
+            ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "expected IP:PORT"][..]),
             ("listne = 1\n", &["line 1", "listne", "listen"]),
             ("cache_mib = 0\n", &["line 1", "cache_mib must be between 1 and 1048576"]),
-            ("scrub_every = \"soon\"\n", &["line 1", "\"soon\" is not a valid duration"]),
+            ("scrub_every = \"soon\"\n", &["line 1", "invalid duration \"soon\""]),
             (
                 "scrub_mib_per_second = 0\n",
                 &["line 1", "scrub_mib_per_second must be between 1 and 65536"],
@@ -755,7 +757,7 @@ mod tests {
         assert!(Config::resolve(tls.clone()).unwrap().tls.is_some());
         assert!(why(Flags { tls_ca: None, ..tls }).contains("all of"));
         let access = Some("a.toml".into());
-        assert!(why(Flags { access, ..Default::default() }).contains("--access needs"));
+        assert!(why(Flags { access, ..Default::default() }).contains("--access requires"));
         let age = Some("off".parse().unwrap());
         assert!(why(Flags { connection_age: age, ..Default::default() }).contains("cannot be off"));
     }

@@ -33,7 +33,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the nodes to exit after they are asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Timeout for asking the other nodes whether a node that exited was removed from the cluster.
+/// Timeout for checking whether a node exited because it was removed from the cluster.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that a dev cluster was created with. They are persisted because the stored layout
@@ -105,8 +105,9 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     outcome
 }
 
-/// Loads the directory's settings, or saves them if the directory is new. Flags that differ from
-/// the saved settings are rejected, because they would describe a different cluster.
+/// Loads the dev cluster's saved settings, or saves the current flags if the directory is new.
+/// Fails if the flags differ from the saved settings, because they would describe a different
+/// cluster.
 fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
     let file = flags.dir.join("dev.toml");
     let Ok(text) = std::fs::read_to_string(&file) else {
@@ -306,8 +307,8 @@ async fn wait_until_responding(dial: &Dial, address: &str) -> anyhow::Result<Cli
 }
 
 /// Returns whether a node that exited has been removed from the cluster. If the node is still
-/// leaving, waits briefly for the removal to complete. If it does not complete, the node was
-/// interrupted while leaving and should be restarted.
+/// leaving, this function waits briefly for the removal to complete. It returns `false` on timeout,
+/// because the node was then interrupted while leaving and should be restarted.
 async fn was_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &str) -> bool {
     let Ok(tls) = cert_dir.map(CertDir::client).transpose() else { return false };
     let dial = Dial { tls: tls.flatten(), from: None };

@@ -10,8 +10,8 @@ use tonic_health::ServingStatus::{self, NotServing, Serving};
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 
-/// Service names whose status reflects client readiness: the whole server (empty name) and the
-/// key-value service.
+/// The gRPC service names whose health status shows whether the node accepts client requests. The
+/// empty name stands for the whole server.
 const CLIENT_SERVICES: [&str; 2] = ["", kv_server::SERVICE_NAME];
 
 /// Returns `Ok` if the node accepts client requests, or the reason why it does not.
@@ -20,7 +20,7 @@ pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.admission.check_accepting()
 }
 
-/// Publishes a node's readiness through the gRPC health service.
+/// A publisher that reports a node's readiness through the gRPC health service.
 pub struct Health {
     node: Arc<Node>,
     reporter: HealthReporter,
@@ -46,7 +46,7 @@ impl Health {
         }
     }
 
-    /// Publishes the current status if it has changed, so that watchers see only changes.
+    /// Publishes the current health status if it differs from the last published status.
     pub async fn publish(&self) {
         let mut last_status = self.last_status.lock().await;
         let now = if check_ready(&self.node).is_ok() { Serving } else { NotServing };

@@ -74,11 +74,11 @@ const METRICS_LIMITS: Limits = Limits {
     age: Duration::ZERO,
 };
 
-/// Minimum interval between events that report that logging has failed or recovered.
+/// Minimum interval between node events about logging failures or recoveries.
 const LOG_FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The handler of the main port or of the metrics port. With one type for both, the HTTP server is
-/// compiled only once.
+/// The request handler for either the main port or the metrics port. Both ports use this one type,
+/// so that the generic HTTP server is instantiated only once.
 type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHandler>;
 
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
@@ -127,8 +127,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     };
     let store = Store::open(&mut directory, Arc::new(disk), &options)?;
     panics::install_hook(shards::is_guarded);
-    // Installed before the node announces itself or serves a request. The default action would
-    // terminate it without a drain, and its next start would be a new incarnation.
+    // Install the signal handlers before the node announces itself or serves a request. The default
+    // action would terminate the process without draining, and the node would restart with a new
+    // incarnation.
     let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let hangup = signal(SignalKind::hangup())?;
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
@@ -287,9 +288,9 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     })
 }
 
-/// Returns the source address for peer connections: the listen address, if it is also the
-/// advertised address. This lets firewalls and other observers identify the node that opened a
-/// connection.
+/// Returns the source IP address for outgoing peer connections. This is the listen address if it
+/// equals the advertised address, and `None` otherwise. A fixed source address lets firewalls
+/// identify the node that opened a connection.
 fn source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
@@ -315,8 +316,8 @@ fn raise_open_file_limit(connections: usize) {
     }
 }
 
-/// Reports logging failures and recoveries in the node's event list, which remains readable when
-/// the log is not.
+/// Records logging failures and recoveries as node events, which operators can still read while log
+/// output is being dropped.
 async fn report_log_failures(node: Arc<Node>) {
     let mut trouble = stderr::drop_reason();
     trouble.mark_changed(); // logging may have failed before this task started
@@ -336,8 +337,8 @@ async fn report_log_failures(node: Arc<Node>) {
     }
 }
 
-/// Warns if the configured memory budgets exceed the memory limit, because the process would be
-/// killed on reaching it.
+/// Logs a warning if the configured memory budgets exceed the process's memory limit, because the
+/// process would be killed when it reached the limit.
 fn warn_if_over_memory_limit(config: &Config) {
     let (needed, limit) = (config.memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
@@ -350,7 +351,8 @@ fn warn_if_over_memory_limit(config: &Config) {
     }
 }
 
-/// Logs at startup whether TLS is enabled, and warns if the node is exposed without it.
+/// Logs at startup that TLS is enabled, or warns if the node listens on a non-loopback address
+/// without TLS.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
     match tls {
         Some(tls) => {

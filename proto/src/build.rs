@@ -7,7 +7,7 @@ pub use proto_base::PROTOCOL_LEVEL;
 /// The version of all programs in the workspace.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit this was built from, or an empty string if it is unknown.
+/// The git commit that this binary was built from, or an empty string if it is unknown.
 pub const COMMIT: &str = env!("KVD_BUILD_COMMIT");
 
 /// Returns the text that `--version` prints after the program name.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// How long to wait for one endpoint before also trying the next.
+/// How long a connection attempt may be pending before the next endpoint is tried in parallel.
 const RACE_STEP: Duration = Duration::from_millis(200);
 
 /// A connection to one node.
@@ -23,8 +23,8 @@ pub struct Client {
     endpoint: String,
 }
 
-/// The error returned when no endpoint is reachable. It lists each endpoint and its failure, in the
-/// order given.
+/// The error returned when no endpoint is reachable. It lists each endpoint with its connection
+/// error, in the order in which the endpoints were given.
 #[derive(Clone, Debug, Default, thiserror::Error)]
 #[error("no node reachable: {}", .tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join(", "))]
 pub struct Unreachable {
@@ -35,9 +35,11 @@ pub struct Unreachable {
 }
 
 impl Client {
-    /// Connects to the first of `endpoints` (`host:port`) that responds. The next attempt starts as
-    /// soon as the previous one fails or has taken 200 ms, so a bad endpoint adds at most that
-    /// delay. `timeout` applies to each attempt.
+    /// Connects to the first of `endpoints` (`host:port`) that responds.
+    ///
+    /// Each attempt starts as soon as the previous attempt has failed or has been pending for 200
+    /// ms, so an unresponsive endpoint adds at most 200 ms. `timeout` applies to each attempt
+    /// separately.
     pub async fn connect(endpoints: &[String], timeout: Duration) -> Result<Self, Unreachable> {
         Self::connect_by(&Dial::default(), endpoints, timeout).await
     }
@@ -52,9 +54,9 @@ impl Client {
         Self::connect_where(dial, endpoints, timeout, any).await
     }
 
-    /// Connects like [`Self::connect_by`], to the first endpoint that `accept` approves. `accept`
-    /// receives a connected client, and its rejections are reported along with the connection
-    /// errors.
+    /// Connects like [`Self::connect_by`], but skips endpoints that the `accept` callback rejects.
+    /// The callback receives a connected client. If no endpoint is accepted, its errors are
+    /// reported together with the connection errors.
     pub async fn connect_where<F, R>(
         dial: &Dial,
         endpoints: &[String],
@@ -117,7 +119,8 @@ impl Client {
         async move { R::decode_reply(reply.await?) }
     }
 
-    /// Like [`Self::call`], but leaves the reply encoded, for callers that are not generic.
+    /// Makes a unary call like [`Self::call`], but takes a type-erased request and returns the
+    /// reply without decoding it.
     pub fn send(
         &self,
         request: Box<dyn rpc::Request>,
@@ -146,8 +149,9 @@ fn with_keepalive(endpoint: Endpoint) -> Endpoint {
         .keep_alive_timeout(Duration::from_secs(5))
 }
 
-/// Returns the message of the innermost error without the OS error number: "Connection refused"
-/// rather than "transport error" or "Connection refused (os error 111)".
+/// Returns the message of the innermost source error, without the OS error number. For example, it
+/// returns "Connection refused" instead of "transport error" or "Connection refused (os error
+/// 111)".
 pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -167,8 +171,8 @@ mod tests {
     /// An empty HTTP/2 SETTINGS frame, which a server sends first.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-    /// Starts a listener that accepts connections, and sends a SETTINGS frame on each if `greets`
-    /// is set.
+    /// Starts a test listener and returns its address. If `sends_settings` is set, the listener
+    /// sends an HTTP/2 SETTINGS frame on each accepted connection.
     async fn listen(greets: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -1,6 +1,7 @@
-//! Opens a connection to one node: TCP, optional TLS, and the server's first HTTP/2 frame. The
-//! connection is not considered established until that frame arrives, because a port that accepts
-//! connections may belong to a suspended process or use another protocol.
+//! Opens a connection to one node. A connection is established only after the TCP handshake, the
+//! optional TLS handshake and the server's first HTTP/2 frame. Waiting for that frame is necessary
+//! because a port that accepts connections may belong to a suspended process or use another
+//! protocol.
 
 use crate::client::root_cause;
 use crate::tls::{ClientTls, is_of_tls, words};
@@ -20,8 +21,8 @@ use tonic::transport::{Channel, Endpoint};
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Size of the buffer for inspecting the server's greeting. Any further bytes are passed through
-/// uninspected.
+/// Size of the buffer that holds the server's first bytes (its greeting) for validation. Later
+/// bytes are passed through without inspection.
 const GREETING_BYTES: usize = 512;
 
 const FRAME_HEADER_BYTES: usize = 9;
@@ -43,13 +44,14 @@ pub struct Dial {
     pub from: Option<IpAddr>,
 }
 
-/// A failure to connect to a node. The message is worded to follow the node's address.
+/// An error that occurred while connecting to a node. The message is a sentence fragment that is
+/// displayed after the node's address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct DialError {
     /// The error message.
     pub why: String,
-    /// Whether this is a TLS error, in which case retrying does not help.
+    /// Whether this is a TLS error, which a retry cannot fix.
     pub is_tls: bool,
 }
 
@@ -226,8 +228,8 @@ async fn exchange_greetings(
     Ok(Connection { stream, unread_greeting: greeting.into(), preface_bytes_skipped: 0 })
 }
 
-/// Returns whether enough of the greeting has arrived to classify it. A SETTINGS or GOAWAY frame
-/// must be complete.
+/// Returns whether enough of the server's first bytes have arrived to identify its protocol. A
+/// SETTINGS or GOAWAY frame must have arrived in full.
 fn is_greeting_complete(greeting: &[u8]) -> bool {
     match greeting {
         [TLS_ALERT, ..] => true,
@@ -243,8 +245,8 @@ fn payload_length(frame: &[u8]) -> usize {
     frame.iter().take(3).fold(0, |length, byte| length << 8 | usize::from(*byte))
 }
 
-/// Encodes the frames with which a server rejects a plaintext client: an empty SETTINGS frame, and
-/// a GOAWAY frame with `words` as its debug data.
+/// Encodes the HTTP/2 frames that a server sends to reject a plaintext client. They are an empty
+/// SETTINGS frame, followed by a GOAWAY frame whose debug data is `message`.
 pub fn sending_away(words: &str) -> Vec<u8> {
     let words = &words.as_bytes()[..words.len().min(GREETING_BYTES / 2)];
     let length = (8 + words.len()) as u16;
@@ -271,9 +273,9 @@ fn goaway_error(goaway: &[u8]) -> DialError {
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection on which the preface has been sent and the server's greeting has been read. It
-/// replays the greeting to the reader, and discards the preface when the HTTP/2 client writes it
-/// again.
+/// A connection whose HTTP/2 preface has already been sent, and whose first server bytes have
+/// already been read. The connection replays those bytes to the reader, and discards the duplicate
+/// preface that the HTTP/2 client writes.
 struct Connection {
     stream: Box<dyn Stream>,
     unread_greeting: Bytes,

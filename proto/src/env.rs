@@ -1,5 +1,5 @@
-//! Access to the process environment. An empty variable is treated as unset, because a Compose file
-//! can only leave a variable empty.
+//! Access to the process environment. An empty variable is treated as unset, because Docker Compose
+//! files pass optional variables as empty strings.
 
 use clap::builder::Resettable;
 use clap::{ArgMatches, Parser};
@@ -17,7 +17,8 @@ pub fn parse<T: Parser>() -> T {
     T::from_arg_matches(&matches::<T>()).unwrap_or_else(|error| error.exit())
 }
 
-/// Parses the command line and environment into raw matches, which record the source of each value.
+/// Parses the command line and environment into clap's `ArgMatches`, which records where each value
+/// came from.
 pub fn matches<T: Parser>() -> ArgMatches {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = T::command().mut_args(|arg| match arg.get_env().is_some_and(is_empty) {

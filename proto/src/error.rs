@@ -1,6 +1,6 @@
-//! The typed error detail that every failed call carries. It follows gRPC's richer error model: a
-//! `google.rpc.Status` in the `grpc-status-details-bin` trailer, which the gRPC library of any
-//! language can decode.
+//! Encoding and decoding of the typed error detail that every failed call carries. The encoding
+//! follows gRPC's richer error model, which stores a `google.rpc.Status` in the
+//! `grpc-status-details-bin` trailer. Standard gRPC libraries in any language can decode it.
 
 use crate::v1::{ErrorCode, ErrorDetail, Outcome};
 use bytes::Bytes;
@@ -9,11 +9,11 @@ use tonic::{Code, Status};
 
 const TYPE_URL: &str = "type.googleapis.com/kvd.v1.ErrorDetail";
 
-/// Maximum header list size of an error response, as HTTP/2 counts it. Many clients reject more
-/// than 8 KiB, and would then report that instead of the actual error.
+/// Maximum HTTP/2 header list size of an error response, in bytes. Many clients reject header lists
+/// above 8 KiB, and would report that failure instead of the actual error.
 const HEADERS_BYTES_MAX: usize = 7 * 1024;
 
-/// Allowance for the headers that the transport adds: the HTTP status and the date.
+/// The number of bytes reserved for the `:status` and `date` headers, which the transport adds.
 const OTHER_HEADERS_BYTES: usize = 128;
 
 /// The per-header overhead that HTTP/2 counts in addition to the name and value.
@@ -82,12 +82,12 @@ pub fn status(detail: &ErrorDetail) -> Status {
     }
 }
 
-/// Text fields are not truncated to less than half this size. Replicas are dropped from the list
-/// instead.
+/// The size threshold at which truncation of text fields stops, in bytes. If the error is still too
+/// large, replicas are dropped from its replica list instead.
 const TEXT_BYTES_MIN: usize = 128;
 
-/// Truncates `text` by removing its middle, because the start and end are the most informative
-/// parts.
+/// Shortens `text` to about `bytes_max` bytes by replacing its middle with an ellipsis. The start
+/// and end are kept because they are the most informative parts.
 fn shorten(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let head = text.floor_char_boundary(bytes_max / 3 * 2);
@@ -124,7 +124,7 @@ pub fn detail(status: &Status) -> Option<ErrorDetail> {
     ErrorDetail::decode(any.value).ok()
 }
 
-/// Returns the gRPC status code for an error code. This is the only place that defines the mapping.
+/// Returns the gRPC status code that corresponds to a kvd error code.
 pub fn grpc_code(code: ErrorCode) -> Code {
     match code {
         ErrorCode::Unspecified | ErrorCode::Internal => Code::Internal,
@@ -217,8 +217,8 @@ mod tests {
     use crate::v1::ReplicaAnswer;
     use proptest::prelude::*;
 
-    /// Generates strings of characters that take one byte in a header, or that are percent-encoded
-    /// to three times their size.
+    /// Generates arbitrary strings, including characters that triple in size when they are
+    /// percent-encoded in a header.
     fn text() -> impl Strategy<Value = String> {
         let letter = prop::sample::select(vec!["a", "\\x00", "\n", "%", "é", "…", "🦀"]);
         (letter, 0_usize..10_000).prop_map(|(letter, bytes)| letter.repeat(bytes / letter.len()))

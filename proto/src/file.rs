@@ -1,5 +1,5 @@
-//! Writes a file at a user-supplied path, preserving the type, links and permissions of whatever is
-//! already there.
+//! Writes a file at a user-supplied path. If the path already exists, its file type, links and
+//! permissions are preserved.
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -10,7 +10,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-/// The only extended attribute that a new file receives automatically.
+/// The name of the SELinux label attribute. It is the only extended attribute that a newly created
+/// file receives automatically.
 #[cfg(any(target_os = "linux", target_vendor = "apple"))]
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 
@@ -90,8 +91,9 @@ fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns standard output or standard error if it is the same file as `reached`. Writing through a
-/// separate descriptor would clobber earlier output, or be clobbered by later output.
+/// Returns a handle to standard output or standard error if that stream refers to the file
+/// described by `target_metadata`. The caller must write through this handle, because writes
+/// through a separate descriptor and through the stream would overwrite each other.
 fn matching_std_stream(reached: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);
@@ -101,8 +103,8 @@ fn matching_std_stream(reached: &Metadata) -> Option<File> {
     same(io::stdout().as_fd()).or_else(|| same(io::stderr().as_fd()))
 }
 
-/// Creates an empty temporary file with the same owner and mode, if the file at `path` can safely
-/// be replaced by a rename.
+/// Creates an empty temporary file with the same owner and mode as the file at `path`. Returns
+/// `None` if that file cannot safely be replaced by a rename.
 fn create_replacement(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
     if !found.is_file() || found.nlink() > 1 || has_attributes(path) {
         return None;
@@ -130,7 +132,8 @@ fn has_attributes(path: &Path) -> bool {
     }
 }
 
-/// Attributes cannot be listed on this system, so assume that a replacement would lose some.
+/// Always returns `true`. Extended attributes cannot be listed on this platform, so the file is
+/// assumed to have some.
 #[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
 fn has_attributes(_path: &Path) -> bool {
     true

@@ -1,17 +1,17 @@
-//! Human-readable sizes, counts, rates and times, and hexadecimal text.
+//! Human-readable formatting of sizes, counts, rates and times, and hexadecimal encoding.
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 const SIZE_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-/// Sizes at or above this threshold would round to 1024.0 with one decimal, so they use the next
-/// unit.
+/// The value at which a size switches to the next larger unit. Larger values would round to 1024.0
+/// when shown with one decimal place.
 const ROLLOVER: f64 = 1023.95;
 
-/// The rollover threshold for sizes formatted without decimals.
+/// The value at which a size without decimal places switches to the next larger unit.
 const COMPACT_ROLLOVER: f64 = 1023.5;
 
-/// Formats a size: `412 B`, `51.2 MiB`.
+/// Formats a byte count in binary units, such as `412 B` or `51.2 MiB`.
 pub fn size(bytes: u64) -> String {
     match size_unit(bytes, ROLLOVER) {
         ("B", _) => format!("{bytes} B"),
@@ -19,7 +19,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats a size for a narrow column: `412B`, `4.1GiB`, `51MiB`.
+/// Formats a byte count for a narrow column, such as `412B`, `4.1GiB` or `51MiB`.
 pub fn size_compact(bytes: u64) -> String {
     let (unit, scale) = size_unit(bytes, COMPACT_ROLLOVER);
     let value = bytes as f64 / scale;
@@ -27,17 +27,17 @@ pub fn size_compact(bytes: u64) -> String {
     format!("{value:.decimals$}{unit}")
 }
 
-/// Formats progress, with both sizes in the unit of the larger one: `57.1/91.6 GiB`.
+/// Formats completed and total bytes in the same unit, such as `57.1/91.6 GiB`.
 pub fn size_progress(done: u64, total: u64) -> String {
     progress(done, total, ROLLOVER, " ")
 }
 
-/// Formats progress for a narrow column: `57.1/91.6GiB`.
+/// Formats completed and total bytes for a narrow column, such as `57.1/91.6GiB`.
 pub fn size_progress_compact(done: u64, total: u64) -> String {
     progress(done, total, COMPACT_ROLLOVER, "")
 }
 
-/// Formats a count with its noun: `1 partition`, `2 partitions`.
+/// Formats a count followed by a singular or plural noun, such as `1 partition` or `2 partitions`.
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

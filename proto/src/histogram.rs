@@ -1,12 +1,12 @@
-//! Latency histograms with four buckets per power of two, so a quantile has a relative error of at
-//! most 1/8.
+//! Latency histograms with four buckets per power of two. This resolution limits the relative error
+//! of a quantile to 1/8.
 
 use crate::v1::Histogram;
 
 pub use proto_base::buckets::{BUCKETS, bucket, lower_bound};
 
-/// Returns the `q` quantile (0 to 1) in microseconds, as the midpoint of its bucket. Returns `None`
-/// if the histogram is empty.
+/// Estimates the quantile `q` (from 0 to 1) in microseconds, using the midpoint of the bucket that
+/// contains it. Returns `None` if the histogram is empty.
 pub fn quantile(counts: &[u64; BUCKETS], q: f64) -> Option<u64> {
     let total: u64 = counts.iter().sum();
     if total == 0 {
@@ -23,7 +23,8 @@ pub fn quantile(counts: &[u64; BUCKETS], q: f64) -> Option<u64> {
     None
 }
 
-/// Expands the sparse wire format into one count per bucket. Unknown buckets are dropped.
+/// Expands a histogram from its sparse wire format into one count per bucket. Out-of-range bucket
+/// indexes are ignored.
 pub fn dense(histogram: &Histogram) -> [u64; BUCKETS] {
     let mut counts = [0; BUCKETS];
     for (index, count) in histogram.index.iter().zip(&histogram.count) {

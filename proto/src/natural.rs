@@ -1,4 +1,4 @@
-//! Natural sort order for names: n2 before n10.
+//! Natural sort order for names, in which `n2` sorts before `n10`.
 
 use std::cmp::Ordering;
 

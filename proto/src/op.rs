@@ -1,5 +1,4 @@
-//! The status of a cluster operation: whether it has finished, its progress, and how much of it is
-//! stalled.
+//! Helpers that derive the completion state, progress and stall count of a cluster operation.
 
 use crate::v1::{Op, OpState, OpSummary};
 
@@ -33,7 +32,7 @@ pub fn summary_progress(op: &OpSummary) -> Option<f64> {
         .or_else(|| fraction_done(op.copies_done as f64, op.copies_total))
 }
 
-/// Returns the number of stalled copies and steps.
+/// Returns the number of the operation's partition transfers and other steps that are stalled.
 pub fn stuck_count(op: &Op) -> u64 {
     op.stuck.iter().map(|stuck| 1 + u64::from(stuck.more)).fold(0, u64::saturating_add)
 }

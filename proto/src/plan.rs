@@ -1,4 +1,5 @@
-//! The text of a plan, as kvctl and kvtop show it. Layout and colour are left to the caller.
+//! Formats cluster change plans as text for kvctl and kvtop. The caller is responsible for layout
+//! and colour.
 
 use crate::format::{counted, percent, size};
 use crate::v1::{Plan, PlanLoss, PlanNode};
@@ -6,10 +7,11 @@ use crate::{duration, sort};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// The safety check that fails for a plan that loses data.
+/// The `--force` value that a plan requires if it loses data.
 const DATA_LOSS: &str = "data-loss";
 
-/// Summarizes the effects of a plan, as a label and a description per line.
+/// Summarizes the effects of a plan. Each returned pair holds the label and the description of one
+/// output line.
 pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
     let mut facts = vec![("moves", moves(plan)), ("safety", safety(plan))];
     if plan.partition_bits_before != plan.partition_bits_after {
@@ -52,7 +54,8 @@ pub fn moves(plan: &Plan) -> String {
     }
 }
 
-/// Describes the effect of a plan on live copies, zones and disk usage.
+/// Describes how a plan affects the number of live replicas, their distribution across zones, and
+/// peak disk usage.
 pub fn safety(plan: &Plan) -> String {
     let (least, now) = (plan.min_live_copies, plan.min_live_copies_now);
     let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
@@ -82,7 +85,8 @@ pub fn safety(plan: &Plan) -> String {
     live + &zones + &disk
 }
 
-/// Describes the data that a plan loses, in one line per node and keyspace.
+/// Describes the data that would be lost by applying a plan. Returns one line for each combination
+/// of dead node and keyspace.
 pub fn losses(plan: &Plan) -> Vec<String> {
     let line = |loss: &PlanLoss| {
         let (node, keyspace) = (&loss.node, &loss.keyspace);
@@ -100,14 +104,16 @@ pub fn losses(plan: &Plan) -> Vec<String> {
     plan.losses.iter().map(line).collect()
 }
 
-/// Returns the nodes of a plan, sorted by the change in their number of copies, largest first.
+/// Returns the nodes in a plan, sorted in descending order by the number of partition replicas that
+/// each gains or loses.
 pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
     let mut nodes: Vec<&PlanNode> = plan.nodes.iter().collect();
     sort::by_key(&mut nodes, |node| Reverse(node.copies.abs_diff(node.copies_after)));
     nodes
 }
 
-/// Returns a node's table row: name, share, copies, data afterwards and disk usage afterwards.
+/// Formats one node's row in the plan table. The columns are the node's name, its share of the
+/// ring, its replica count, and its projected data size and disk usage.
 pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
     let share = |ratio: f64| if ratio == 0.0 { "0".to_owned() } else { percent(ratio) };
     let disk = match node.disk_ratio_after {
@@ -123,7 +129,8 @@ pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
     ]
 }
 
-/// Formats a change as `36 → 26`, or only the new value if it is unchanged or had no old value.
+/// Formats a change of value, such as `36 → 26`. Returns only the new value if the old value is
+/// equal or empty.
 pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
     if before == after || before.is_empty() {
         return after.to_owned();

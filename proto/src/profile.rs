@@ -1,5 +1,5 @@
-//! Connection profiles: the part of the configuration file that kvctl and kvtop share. Each tool
-//! ignores keys that it does not know.
+//! Connection profiles, which are the part of the configuration file that kvctl and kvtop share.
+//! Each tool ignores unrecognized keys.
 
 use crate::tls::ClientFiles;
 use serde::Deserialize;
@@ -25,11 +25,12 @@ pub struct Profiles {
 pub struct Profile {
     /// The node addresses, as `host:port`.
     pub endpoints: Option<Vec<String>>,
-    /// A prefix of the expected cluster ID. The profile is valid only for that cluster.
+    /// A prefix of the expected cluster ID. If it is set, the profile can be used only with a
+    /// cluster whose ID matches.
     pub cluster_id: Option<String>,
     /// The default keyspace for commands.
     pub keyspace: Option<String>,
-    /// The TLS files.
+    /// The paths of the TLS certificate and key files.
     #[serde(default)]
     pub tls: TlsPaths,
 }
@@ -65,8 +66,9 @@ impl Profiles {
     }
 }
 
-/// Resolves the TLS files. In order of precedence: flags, environment (`KVCTL_TLS_CA`, …), the
-/// profile, and the file's defaults.
+/// Resolves the path of each TLS file. The sources, from highest to lowest precedence, are flags,
+/// environment variables (such as `KVCTL_TLS_CA`), the profile, and the configuration file's
+/// defaults.
 pub fn tls_files(
     flags: ClientFiles,
     env: impl Fn(&str) -> Option<String>,

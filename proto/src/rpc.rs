@@ -1,8 +1,8 @@
-//! Unary calls through one non-generic code path.
+//! A type-erased implementation of unary gRPC calls, which reduces compile time.
 //!
-//! The generated clients instantiate tonic's whole call machinery for every method, in every crate
-//! that uses them. Here only encoding and decoding depend on the message type, and both are compiled
-//! once, in this crate. Use [`Client::call`](crate::client::Client::call).
+//! The generated clients instantiate tonic's generic call path for every method, in every crate
+//! that uses them. In this module, only encoding and decoding depend on the message type, and both
+//! are compiled once. The entry point is [`Client::call`](crate::client::Client::call).
 
 use crate::{MESSAGE_BYTES_MAX, v1};
 use bytes::{Buf, Bytes};
@@ -24,12 +24,12 @@ pub trait Request: Send + Sync + 'static {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status>;
 }
 
-/// Associates a request message with its reply.
+/// A request message that is associated with the type of its reply.
 pub trait Rpc: Request {
     /// The reply message.
     type Reply;
 
-    /// Decodes a reply. Its `bytes` fields share the memory of `encoded`.
+    /// Decodes a reply. The reply's `bytes` fields reference `encoded` without copying it.
     fn decode_reply(encoded: Bytes) -> Result<Self::Reply, Status>;
 }
 
@@ -90,7 +90,8 @@ methods! {
     "Admin/GetSafety": GetSafetyRequest => SafetyReply,
 }
 
-/// Sends a request and returns the encoded reply. `timeout` is passed to the server.
+/// Sends a unary request and returns the reply without decoding it. `timeout` is passed to the
+/// server as the call's deadline.
 pub(crate) fn send(
     channel: Channel,
     message: Box<dyn Request>,
@@ -112,8 +113,8 @@ pub(crate) fn send(
     })
 }
 
-/// A type-erased request. It is a named type because the compiler cannot prove `Send` for a future
-/// that holds a bare `dyn`.
+/// A type-erased request. This wrapper is needed because the compiler cannot prove that a future is
+/// `Send` if it holds the boxed trait object directly.
 struct ErasedRequest(Box<dyn Request>);
 
 struct ErasedCodec;

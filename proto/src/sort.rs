@@ -1,7 +1,8 @@
-//! Stable sorting for the tools' short lists.
+//! Stable sorting of short lists, optimized for compile time.
 //!
-//! `slice::sort_by` instantiates the whole sorting algorithm for every closure, which is expensive to
-//! compile. These functions sort indices with a single instantiation and then permute the items.
+//! `slice::sort_by` instantiates the whole sorting algorithm for every closure, which is expensive
+//! to compile. The functions in this module share one instantiation that sorts indices, and then
+//! permute the items.
 
 use std::cmp::Ordering;
 
@@ -17,7 +18,8 @@ pub fn by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
     by(items, |a, b| key(a).cmp(&key(b)));
 }
 
-/// Returns the swaps that sort `len` items, which `compare` compares by their original index.
+/// Computes the sequence of swaps that sorts a slice of `len` items. `compare` receives the
+/// original indices of two items.
 fn swaps(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<(usize, usize)> {
     let mut sources: Vec<usize> = (0..len).collect();
     sources.sort_by(|a, b| compare(*a, *b));

@@ -1,5 +1,5 @@
-//! TLS support: loading PEM certificates and keys, client configuration, and readable error
-//! messages. Nodes use this module too, because they are clients of each other.
+//! TLS support: loading PEM certificates and keys, building client configurations, and describing
+//! TLS errors. The daemon also uses this module for its outgoing peer connections.
 
 use std::fmt;
 use std::io;
@@ -14,9 +14,9 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// The name that every node certificate must include, in addition to its host names. Only a peer
-/// that presents this name is accepted as a node, and nodes can change addresses without new
-/// certificates.
+/// The subject alternative name that every node certificate must include, in addition to its host
+/// names. A peer is accepted as a node only if its certificate has this name. Because the name is
+/// fixed, a node can change its address without a new certificate.
 pub const NODE_NAME: &str = "node.kvd.internal";
 
 /// The ALPN protocol identifier for HTTP/2.
@@ -107,12 +107,8 @@ impl ClientTls {
     }
 }
 
-/// Builds a client configuration that trusts `roots` and presents the certificate in `own` if the
-/// server requests one.
-///
-/// # Errors
-///
-/// Returns a message if the certificate and key are unusable.
+/// Builds a TLS client configuration that trusts the CAs in `roots`. If the server requests a
+/// client certificate, the client presents `identity`.
 pub fn client_config(
     roots: RootCertStore,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -136,8 +132,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Describes an error in a certificate and key pair. The text is worded to follow the certificate's
-/// path.
+/// Describes why a certificate and private key cannot be used together. The text is a sentence
+/// fragment that is displayed after the certificate's path.
 pub fn mismatch(error: &Error) -> String {
     match error {
         Error::InconsistentKeys(_) => "does not match the private key".into(),
@@ -213,8 +209,8 @@ pub struct Facts {
     pub not_before: i64,
     /// End of the validity period, in Unix seconds.
     pub not_after: i64,
-    /// The purposes among clientAuth and serverAuth that the extendedKeyUsage extension does not
-    /// allow.
+    /// The key usages that the certificate's extendedKeyUsage extension does not permit. Only
+    /// `clientAuth` and `serverAuth` are checked.
     pub ruled_out: Vec<&'static str>,
     /// Whether this is a CA certificate.
     pub is_ca: bool,
@@ -255,7 +251,8 @@ impl Facts {
         })
     }
 
-    /// Returns whether this is a node certificate, which includes [`NODE_NAME`].
+    /// Returns whether this is a node certificate, meaning that its alternative names include
+    /// [`NODE_NAME`].
     pub fn is_node(&self) -> bool {
         self.names.iter().any(|name| name == NODE_NAME)
     }
@@ -273,7 +270,8 @@ fn general_name_text(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Describes a connection error. The text is worded to follow the remote address.
+/// Describes a connection error for display. The text is a sentence fragment that is displayed
+/// after the remote address.
 pub fn words(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
@@ -374,7 +372,7 @@ fn describe_validity_offset(bad: &CertificateError) -> String {
     }
 }
 
-/// Formats a number of seconds in a suitable unit: `5 s`, `10 min`, `24 h`, `10 days`.
+/// Formats a number of seconds in a suitable unit, such as `5 s`, `10 min`, `24 h` or `10 days`.
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

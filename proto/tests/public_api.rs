@@ -1,4 +1,5 @@
-//! Names every released public item of this crate. Removing or moving one fails to compile.
+//! References every released public item of this crate, so that removing or moving an item causes a
+//! compile error.
 #![allow(unused_imports, reason = "resolving the paths is the test")]
 
 use proto::client::{Client as _, Unreachable as _, root_cause as _};

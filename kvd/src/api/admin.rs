@@ -58,9 +58,9 @@ impl AdminService {
         Self { daemon, watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
     }
 
-    /// Runs a mutating admin request, which requires admin rights, and records it in the audit log
-    /// even if it is rejected. `target` names the object of the request, and `describe_result`
-    /// summarizes the reply for the log.
+    /// Runs a mutating admin request and records it in the audit log, whether it succeeds or fails.
+    /// The client must have admin rights. `target` identifies what the request modifies, and
+    /// `describe_result` summarizes the reply for the audit entry.
     ///
     /// The request runs in its own task, so it completes and is logged even if the client
     /// disconnects.
@@ -109,8 +109,8 @@ impl AdminService {
         work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::interrupted_by_shutdown())))
     }
 
-    /// Runs the request through [`Self::run_audited`] if `is_mutation` is set. Otherwise runs it as
-    /// a read-only request, which any known client may make.
+    /// Runs the request through [`Self::run_audited`] if `is_mutation` is set. A read-only request
+    /// is not audited, and requires only permission to view cluster status.
     async fn run_audited_if<T, R, F>(
         &self,
         is_mutation: bool,
@@ -365,7 +365,7 @@ impl Admin for AdminService {
     }
 }
 
-/// Removes hot keys from the view if the caller may not read their keyspace.
+/// Removes the hot-key statistics of every keyspace that the caller is not allowed to read.
 fn redact_for_caller(
     node: &Node,
     session: Option<&Arc<Session>>,
@@ -457,7 +457,8 @@ async fn read_copy_from_node(
     Ok(copy_reply(name, &copy.object, values))
 }
 
-/// Builds the reply for one replica's copy of a key. `values` holds the values of all its siblings.
+/// Builds a `ReadCopyReply` from one replica's copy of a key. `values` holds the decoded value of
+/// each sibling, in order.
 fn copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply {
     let copies = copy.siblings().iter().zip(values).map(|((dot, record), value)| Copy {
         dot: Some(wire_dot(*dot)),

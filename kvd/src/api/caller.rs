@@ -46,13 +46,13 @@ pub(super) fn check_admin<T>(node: &Node, request: &Request<T>) -> Result<(), St
     node.security.access.load().check_admin(client_name(request)).map_err(to_status)
 }
 
-/// Checks that the client is known to the access list, which is required to view cluster status.
+/// Checks that the client is allowed to view cluster status.
 pub(super) fn check_known<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
     check_session_known(node, session(request.extensions()).map(|session| &**session))
 }
 
-/// Checks that the session's client is known to the access list. Long-lived streams repeat this
-/// check while they are open.
+/// Checks that the session's client is allowed to view cluster status. Long-lived streams repeat
+/// this check to detect revoked access.
 pub(super) fn check_session_known(node: &Node, session: Option<&Session>) -> Result<(), Status> {
     let name = session.and_then(Session::name);
     node.security.access.load().check_status_access(name).map_err(to_status)

@@ -1,8 +1,8 @@
-//! Client request handling shared by gRPC and HTTP: admission control, timeouts and running writes
-//! to completion.
+//! Client request handling that is shared by the gRPC and HTTP APIs. This module applies admission
+//! control and timeouts, and ensures that writes run to completion.
 //!
-//! Each request future is boxed once. Otherwise each of the many enclosing layers would embed it,
-//! and the largest request type would determine the future size for all requests.
+//! Each request future is boxed once. Without the box, every enclosing future would embed it, and
+//! all requests would be as large as the largest request type.
 
 use super::caller::session;
 use super::daemon::Daemon;
@@ -32,7 +32,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Extensions;
 
-/// Reads all live values of a key.
+/// Handles a get request, which returns all live values of a key.
 pub(super) async fn read(
     daemon: &Daemon,
     extensions: &Extensions,
@@ -44,7 +44,7 @@ pub(super) async fn read(
     tracker.record_outcome(get::get(&daemon.node, request, permits.admitted.since).await)
 }
 
-/// Stores a value.
+/// Handles a put request. The write completes even if the client disconnects.
 pub(super) fn store(
     daemon: &Daemon,
     extensions: Extensions,
@@ -59,7 +59,7 @@ pub(super) fn store(
     })
 }
 
-/// Increments a counter.
+/// Handles a counter increment. The write completes even if the client disconnects.
 pub(super) fn add(
     daemon: &Daemon,
     extensions: Extensions,
@@ -74,7 +74,7 @@ pub(super) fn add(
     })
 }
 
-/// Changes the TTL of a value.
+/// Handles a touch request, which changes the TTL of a value.
 pub(super) fn touch(
     daemon: &Daemon,
     extensions: Extensions,
@@ -89,7 +89,7 @@ pub(super) fn touch(
     })
 }
 
-/// Reads all live values of a batch of keys.
+/// Handles a batch get request, which returns all live values of each key.
 pub(super) async fn read_many(
     daemon: &Daemon,
     extensions: &Extensions,
@@ -119,7 +119,7 @@ pub(super) async fn read_many(
     outcome
 }
 
-/// Stores a batch of values.
+/// Handles a batch put request, and returns a separate outcome for each put.
 pub(super) async fn store_many(
     daemon: &Daemon,
     extensions: Extensions,
@@ -191,7 +191,8 @@ fn record_key_access(node: &Node, keyspace: &str, key: &Bytes) {
     hot::record_access(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
-/// Records the outcome and latency of one non-batch request in the request statistics.
+/// A tracker that records the outcome and latency of a single-key request or scan in the request
+/// statistics.
 struct RequestTracker<'a> {
     node: &'a Node,
     kind: RequestKind,
@@ -204,7 +205,8 @@ impl<'a> RequestTracker<'a> {
         Self { node, kind, keyspace: keyspace.to_owned(), started_at: clock::now() }
     }
 
-    /// Admits the request. If the request is rejected, records the rejection as its outcome.
+    /// Applies access control and admission control to the request. A rejection is recorded in the
+    /// request statistics.
     async fn admit(
         &self,
         extensions: &Extensions,
@@ -271,16 +273,16 @@ async fn admit<'a>(
 
 /// A write future that continues in a background task if it is dropped before completion.
 ///
-/// The transport drops a request when the client cancels it, but a write that has started must
-/// reach every replica or be stored as a hint for those that missed it.
+/// The transport drops a request's future when the client cancels the request. A write that has
+/// started must still finish, so that every replica either receives it or has a hint stored for it.
 struct UncancellableWrite<T: 'static>(Option<BoxFuture<'static, T>>);
 
 /// Wraps `write` so that it runs to completion even if the caller drops the returned future.
 fn run_to_completion<T: 'static>(
     write: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> UncancellableWrite<Result<T, Failure>> {
-    // Contained here rather than only by the listener: the write may outlive its request, and must never
-    // be resumed in the background after it has panicked.
+    // Panics are caught here as well as in the listener, because the write may outlive its request
+    // and must never be resumed in the background after a panic.
     UncancellableWrite(Some(Box::pin(failures::catch_panic(write))))
 }
 

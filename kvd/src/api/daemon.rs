@@ -29,6 +29,7 @@ pub struct Daemon {
     pub scrub: Arc<Scrubber>,
     /// The tombstone collector.
     pub gc: Arc<TombstoneCollector>,
-    /// The planner for cluster changes, which also holds the rebalancing and repair services.
+    /// The planner for cluster changes. It also provides access to the rebalancer and the repair
+    /// scheduler.
     pub planner: Planner,
 }

@@ -159,8 +159,8 @@ impl Daemon {
         link.spawn_calls(calls, Duration::from_millis(timeout_ms.into()), part, work).await;
     }
 
-    /// Reads the local copy of a key inline. Returns `None` if the read needs the slow path, for
-    /// example because the copy is corrupt.
+    /// Reads the local copy of a key without spawning a task. Returns `None` if the read must take
+    /// the slow path, for example because the copy is corrupt.
     fn try_read_inline(
         &self,
         link: &InboundConnection,
@@ -205,8 +205,8 @@ impl Daemon {
         link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
     }
 
-    /// Handles one call. Fast calls are answered inline, and calls that wait for the disk or a peer
-    /// run in their own task.
+    /// Handles one call from a peer. Fast calls are handled inline, and calls that wait for disk
+    /// I/O or another node run in their own task.
     async fn handle_call(
         &self,
         link: &InboundConnection,
@@ -390,8 +390,8 @@ impl Daemon {
                 link.respond(
                     id,
                     Err(errors::invalid_argument(
-                        "unknown call type",
-                        "the caller runs a newer version of kvd",
+                        "unknown peer call type",
+                        "the calling node runs a newer version of kvd",
                     )),
                 )
                 .await
@@ -447,7 +447,8 @@ fn describe_call(cluster: &Cluster, call: &call::Body, since: Instant) -> Option
     }
 }
 
-/// Records the keys that a call accesses on behalf of a client, for hot-key tracking.
+/// Records the keys that a peer call accesses, for hot-key tracking. Calls on the bulk connection
+/// are ignored, because they are background traffic.
 fn record_key_accesses(call: &Call, is_bulk: bool) {
     use call::Body::{Decide, Merge, MergeMany, Read, ReadMany, Scan};
     let note = |keyspace: u64, key: &Bytes| {
@@ -465,8 +466,8 @@ fn record_key_accesses(call: &Call, is_bulk: bool) {
     }
 }
 
-/// Coordinates writes forwarded by a peer. Like direct client writes, they run to completion even
-/// if the peer stops waiting.
+/// Coordinates writes that a peer has forwarded to this node. The writes run to completion even if
+/// the peer stops waiting for the response.
 async fn coordinate_forwarded(
     link: &InboundConnection,
     (id, timeout): (u64, Duration),

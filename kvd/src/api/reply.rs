@@ -10,8 +10,9 @@ pub(super) fn respond<T>(outcome: Result<T, Failure>) -> Result<Response<T>, Sta
     outcome.map(Response::new).map_err(|failure| proto::error::status(&failure))
 }
 
-/// Converts the result of a read-only request like [`respond`]. The reply may be large, so it
-/// counts against the client memory budget and is rejected if it does not fit.
+/// Converts the result of a read-only request to a gRPC response, like [`respond`]. The reply
+/// counts against the client memory budget, and the request is rejected if the budget would be
+/// exceeded.
 pub(super) fn respond_to_read<T: Message>(
     outcome: Result<T, Failure>,
 ) -> Result<Response<T>, Status> {

@@ -92,7 +92,8 @@ fn default_from_help(arg: &clap::Arg) -> Option<String> {
     Some(value.trim().trim_end_matches('.').to_owned())
 }
 
-/// Formats one TOML line, quoting the value unless the key accepts it unquoted.
+/// Formats a `key = value` TOML line. The value is quoted unless the configuration parser accepts
+/// it without quotes.
 fn toml_line(key: &str, word: &str) -> String {
     let bare = format!("{key} = {word}");
     match toml::from_str::<ConfigFile>(&bare).is_ok() {

@@ -8,8 +8,8 @@ const MIB: u64 = 1 << 20;
 const BASE_BYTES: u64 = 64 * MIB;
 
 impl ConfigFile {
-    /// Fills in unset memory budgets with reduced defaults if the memory limit is too low for the
-    /// normal defaults.
+    /// Fills in each unset memory budget with a reduced default if the process's memory limit is
+    /// too low for the normal default.
     pub(super) fn with_memory_limit(self, limit_bytes: Option<u64>) -> Self {
         let Some(limit_bytes) = limit_bytes else { return self };
         let share = |divisor: u64, min_mib: u64, default_mib: u64| {

@@ -82,7 +82,8 @@ fn systemd_is_notified_through_an_abstract_socket() {
     expect_notifications(&UnixDatagram::bind_addr(&address).unwrap(), format!("@{name}").as_ref());
 }
 
-/// Starts and stops a node whose `NOTIFY_SOCKET` is `name`.
+/// Starts and stops a node with `NOTIFY_SOCKET` set to `name`, and asserts that it sends the
+/// `READY` and `STOPPING` notifications.
 fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
     let dir = tempfile::tempdir().unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -102,8 +103,9 @@ fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
     assert!(node.wait().unwrap().success());
 }
 
-/// Reserves a loopback port and returns its address. The socket does not listen, so a node can bind
-/// the same address, but the kernel gives the port to no other socket while this one exists.
+/// Reserves a loopback port, and returns the reserving socket and its address. The socket does not
+/// listen, so a node can still bind the address. While the socket is open, the kernel does not
+/// assign the port to any other socket.
 fn free_port() -> (TcpSocket, String) {
     let held = TcpSocket::new_v4().unwrap();
     held.set_reuseaddr(true).unwrap();
@@ -197,7 +199,7 @@ fn empty_environment_variables_are_treated_as_unset() {
 
 // === Unwritable logs ===
 
-/// A running `kvd` process whose log destination the test chooses.
+/// A running `kvd` process whose standard error is redirected to a destination chosen by the test.
 struct RunningDaemon {
     child: Child,
     address: String,
@@ -271,7 +273,8 @@ fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Creates a named pipe. rustix has no call for this on macOS.
+/// Creates a named pipe with the `mkfifo` command, because rustix does not provide this call on
+/// macOS.
 fn mkfifo(path: &Path) {
     assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
 }
@@ -292,7 +295,7 @@ fn full_pipe(path: &Path) -> File {
     writer
 }
 
-/// Reads until the output contains `what`.
+/// Reads from `reader` until the output contains `expected`.
 fn wait_for_output(reader: &mut File, what: &str) {
     let mut output = Vec::new();
     eventually(what, || {

@@ -31,12 +31,12 @@ use std::sync::{Arc, LazyLock};
 
 const SECRET: [u8; 16] = [7; 16];
 
-/// The number of mutations of each sample.
+/// The number of mutated inputs that are generated from each sample.
 const CASES: u32 = 2000;
 
-/// The decoder for each family of samples in `formats/`, by file name prefix. A decoder returns
-/// whether it accepted the input. `None` marks a format that is private to the storage crate, whose
-/// own tests cover it.
+/// The decoder for each kind of sample in `formats/`, keyed by file name prefix. A decoder returns
+/// whether it accepted the input. `None` marks a format that is private to the storage crate and is
+/// covered by that crate's tests.
 const FAMILIES: [(&str, Option<Decoder>); 6] = [
     ("object-", Some(decode_object)),
     ("record-", Some(decode_record)),
@@ -68,7 +68,8 @@ fn mutated_outlines_are_rejected_or_usable() {
     }
 }
 
-/// Mutates a layout before compressing it, because few mutations of a Zstandard frame decompress.
+/// Fuzzes layout deltas. The layout is mutated before it is compressed, because a mutated Zstandard
+/// frame rarely decompresses.
 #[test]
 fn mutated_layout_deltas_are_rejected_or_usable() {
     let (name, sample) = samples("layout-").pop().unwrap();
@@ -106,8 +107,9 @@ fn noise_and_other_formats_are_safe_for_every_decoder() {
     outcome.unwrap();
 }
 
-/// Decodes mutations of a sample. Some must be accepted, which shows that they pass any checksum and
-/// reach the code that uses the decoded value.
+/// Runs `decode` on many mutations of a sample, and asserts that a minimum share of them is
+/// accepted. Accepted inputs show that the mutations pass any checksum and reach the code that uses
+/// the decoded value.
 fn fuzz(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
     assert!(decode(sample), "{name} is rejected");
     let accepted = Cell::new(0);
@@ -128,8 +130,8 @@ fn runner(cases: u32) -> TestRunner {
     TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
 }
 
-/// Generates variants of the sample with a few edits: a changed byte, an extreme integer, a
-/// truncation or a repetition.
+/// Generates variants of a sample with one to three random edits. An edit changes a byte,
+/// overwrites a run with extreme values, truncates the sample or repeats its tail.
 fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let edit = (0..12_u8, any::<prop::sample::Index>(), any::<u8>());
     prop::collection::vec(edit, 1..4).prop_map(move |edits| {
@@ -151,8 +153,8 @@ fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Returns the names and contents of the files in `formats/` whose name has this prefix, sorted by
-/// name.
+/// Loads the sample files in `formats/` whose names start with `prefix`. Returns their names and
+/// contents, sorted by name.
 fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
     let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")).unwrap();
     let mut samples: Vec<_> = files
@@ -211,7 +213,8 @@ fn decode_outline(bytes: &[u8], original: &Object) -> bool {
     true
 }
 
-/// Recomputes the CRC in bytes 1 to 4, then decodes a record or a pointer to one.
+/// Returns whether `bytes` decodes as a record or a value pointer, after the CRC in bytes 1 to 4
+/// has been recomputed.
 fn decode_record(bytes: &[u8]) -> bool {
     let (stored_key, mut bytes) = (record::stored_key(&KEY), bytes.to_vec());
     if let Some(covered) = bytes.get(5..) {
@@ -231,7 +234,8 @@ fn decode_record(bytes: &[u8]) -> bool {
     !record::summarize(&stored_key, &bytes).is_corrupt
 }
 
-/// Recomputes the seal in the last 16 bytes, then opens a context and deletes what it covers.
+/// Returns whether `bytes` decodes as a causal context, after the seal in the last 16 bytes has
+/// been recomputed. A valid context is also used in a delete.
 fn decode_context(bytes: &[u8]) -> bool {
     let mut bytes = bytes.to_vec();
     if let Some((body, seal)) = bytes.split_last_chunk_mut() {
@@ -263,7 +267,8 @@ fn decode_layout(bytes: &[u8]) -> bool {
     true
 }
 
-/// Runs the decoders for the messages that have no stored sample.
+/// Runs the decoders of the message types that have no sample file, to check that they do not
+/// panic.
 fn decode_messages(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {

@@ -20,7 +20,7 @@ use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_storage::record;
 use std::path::Path;
 
-/// Reads the sample file `name` and asserts that it equals `written`.
+/// Asserts that the golden file `name` equals `written`, and returns the file's contents.
 fn sample(name: &str, written: &[u8]) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();
@@ -44,7 +44,8 @@ fn plain() -> Option<Value> {
     Some(Value::Plain("value".into()))
 }
 
-/// Returns a clock that covers all writes of actor 5 up to 9 ms, and one write of actor 6.
+/// Builds a version vector that covers all writes by actor 5 up to 9 ms, and a single write by
+/// actor 6.
 fn clock() -> Clock {
     let mut clock = Clock::from_dots([dot(6, 20)]);
     clock.advance(dot(5, 9));
@@ -58,8 +59,9 @@ fn object_version_1() {
     assert_eq!(Object::decode(sample("object-v1.bin", &object.encode())), Ok(object));
 }
 
-/// Returns 100 `a` bytes in compressed form: a manually built LZ4 block, or a frame from Zstandard
-/// 1.5.4. Current compressors may produce different bytes, but must still decompress these.
+/// Returns a value of 100 `a` bytes, compressed with `codec`. The LZ4 block was constructed
+/// manually, and the Zstandard frame was produced by version 1.5.4. Current compressors may produce
+/// different bytes, but these samples must still decompress.
 fn compressed(codec: Codec) -> Option<Value> {
     let bytes: &[u8] = match codec {
         Codec::Lz4 => b"\x1fa\x01\x00\x4b\x50aaaaa",
@@ -87,7 +89,7 @@ fn object_version_2() {
     }
 }
 
-/// An object in a last-write-wins keyspace.
+/// Checks the encoding of an object in a last-write-wins keyspace.
 #[test]
 fn object_version_3() {
     let terms = (Some(Rank(11 << 16)), Some(1_800_000));
@@ -97,7 +99,8 @@ fn object_version_3() {
     assert_eq!(Object::decode(sample("object-v3.bin", &object.encode())), Ok(object));
 }
 
-/// A register whose history records one add, decided by a retry.
+/// Checks the encoding of a linearizable register whose history records one increment that was
+/// committed by a retry.
 #[test]
 fn object_version_4() {
     let (attempt, what) =
@@ -112,7 +115,8 @@ fn object_version_4() {
     assert_eq!((retried.outcome, retried.effect), (added.outcome, change::Effect::None));
 }
 
-/// A register whose history names the add that started its TTL.
+/// Checks the encoding of a linearizable register whose history identifies the increment that
+/// started its TTL.
 #[test]
 fn object_version_4_with_a_ttl_origin() {
     let add = |current: &Register, time: u64| {
@@ -147,7 +151,7 @@ fn record_format_1() {
     assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
-/// A partial copy: see `kvd/crates/core/src/repair/heal.rs`.
+/// Checks the encoding of a partial copy; see `kvd/crates/core/src/repair/heal.rs`.
 #[test]
 fn record_format_2() {
     let stored_key = record::stored_key(&key());
@@ -158,7 +162,7 @@ fn record_format_2() {
     assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
-/// The database's pointer to a record that is stored in the value log.
+/// Checks the encoding of a database entry that points to a record in the value log.
 #[test]
 fn record_format_3() {
     let stored_key = record::stored_key(&key());
@@ -179,8 +183,8 @@ fn record_format_3() {
     assert_eq!(record::summarize(&stored_key, &sample), record::summarize(&stored_key, &whole));
 }
 
-/// Builds a counter that has adopted a value and been touched, partly reset and marked for
-/// retirement.
+/// Builds a counter that exercises all counter metadata. The counter starts from a plain value, and
+/// is then incremented, touched, partly reset and marked for actor retirement.
 fn counter() -> Object {
     let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), RecentIncrements::default());
     let number = Some(Value::Plain("-300".into()));
@@ -229,7 +233,7 @@ fn context_version_2() {
     assert_eq!(sealer.open_context(&key(), &sample), Ok(seen));
 }
 
-/// The pointer that a touch of a large record writes.
+/// Checks the encoding of the value pointer that is written when a large record's TTL is changed.
 #[test]
 fn record_format_4() {
     let stored_key = record::stored_key(&key());
@@ -301,8 +305,8 @@ fn layout() -> Layout {
     first.with_changes(&[logs], Vec::new(), None).unwrap()
 }
 
-/// Asserts that a layout from before the zone spread setting decodes correctly and re-encodes to
-/// the same bytes.
+/// Asserts that a layout sample that predates the zone spread setting decodes correctly and
+/// re-encodes to the same bytes.
 fn assert_old_layout_round_trips(name: &str, depth: u64, keyspaces: &[&str]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();

@@ -1,7 +1,8 @@
-//! Tests that data written by a released kvd opens intact. `tests/released` holds the data
-//! directories of two nodes written by commit `a7c904f`, with each file compressed. `stopped` was
-//! shut down cleanly and `killed` was killed, and both hold hints for a third node. Never modify a
-//! sample.
+//! Tests that the current code can open data directories written by an earlier release.
+//!
+//! `tests/released` holds two data directories written by commit `a7c904f`, with each file
+//! compressed. The node in `stopped` was shut down cleanly, and the node in `killed` was killed.
+//! Both hold hints for a third node. Never modify a sample.
 //!
 //! `keyspaces` is a one-node cluster written by commit `6581be9`; `tests/tests/upgrade.rs` starts a
 //! node on it.
@@ -26,7 +27,7 @@ fn value(text: &str, length: usize) -> String {
     format!("<{text}>").chars().cycle().take(length).collect()
 }
 
-/// Returns the expected contents of the samples.
+/// Builds the list of keys and values that each sample data directory should contain.
 fn expected_entries() -> Vec<ExpectedEntry> {
     let mut expected: Vec<ExpectedEntry> = Vec::new();
     for i in 0..10 {

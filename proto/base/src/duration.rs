@@ -1,7 +1,8 @@
-//! The duration syntax of all programs: flags, configuration, HTTP and printed output.
+//! Parsing and formatting of durations. All kvd programs use this syntax in flags, configuration
+//! files, HTTP requests and printed output.
 //!
-//! A duration is one or more components in descending order of their units, such as `500ms`,
-//! `1.5s` or `1h30m`. Each caller checks the range that it allows.
+//! A duration consists of one or more components, ordered from the largest unit to the smallest,
+//! such as `500ms`, `1.5s` or `1h30m`. Range checks are left to the caller.
 
 use std::time::Duration;
 
@@ -47,18 +48,19 @@ pub fn parse(text: &str) -> Option<Duration> {
     }
 }
 
-/// Like [`parse`], but a number without a unit is in seconds.
+/// Parses a duration like [`parse`], but interprets a number without a unit as seconds.
 pub fn parse_or_seconds(text: &str) -> Option<Duration> {
     parse(text).or_else(|| scale(text, NANOS_PER_SECOND))
 }
 
-/// Like [`parse`], but rounds to the nearest millisecond and saturates at `u64::MAX`.
+/// Parses a duration like [`parse`] and returns it in milliseconds. The result is rounded to the
+/// nearest millisecond and saturates at `u64::MAX`.
 pub fn parse_ms(text: &str) -> Option<u64> {
     let ms = (parse(text)?.as_nanos() + 500_000) / 1_000_000;
     Some(u64::try_from(ms).unwrap_or(u64::MAX))
 }
 
-/// Formats a duration in its two largest units: `350ms`, `12s`, `3m12s`, `2h05m`, `4d03h`.
+/// Formats a duration using at most two units, such as `350ms`, `12s`, `3m12s`, `2h05m` or `4d03h`.
 pub fn format(duration: Duration) -> String {
     match duration.as_secs() {
         0 => format!("{}ms", duration.as_millis()),
@@ -66,7 +68,7 @@ pub fn format(duration: Duration) -> String {
     }
 }
 
-/// Like [`format()`], for whole seconds. Zero is `0s`.
+/// Formats a whole number of seconds like [`format()`]. Zero is formatted as `0s`.
 pub fn format_seconds(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -76,7 +78,8 @@ pub fn format_seconds(seconds: u64) -> String {
     }
 }
 
-/// Formats whole seconds in their largest unit: `12s`, `3m`, `2h`, `4d`.
+/// Formats a whole number of seconds using only the largest applicable unit, such as `12s`, `3m`,
+/// `2h` or `4d`.
 pub fn format_coarse(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -90,7 +93,8 @@ fn split_while(text: &str, accept: fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !accept(c)).unwrap_or(text.len()))
 }
 
-/// Multiplies a number by a unit. Integers are exact; fractions are rounded to a nanosecond.
+/// Parses `number` as a count of units of `unit_ns` nanoseconds. Integers are converted exactly,
+/// and fractions are rounded to the nearest nanosecond.
 fn scale(number: &str, unit_ns: u64) -> Option<Duration> {
     let nanos = match number.parse::<u64>() {
         Ok(whole) => u128::from(whole) * u128::from(unit_ns),

@@ -19,6 +19,7 @@ pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 
 /// The maximum size of a message between nodes, in bytes.
 ///
-/// Client writes cannot grow a replica's copy of a key beyond 32 MiB (uncompressed), and a merge
-/// combines at most seven copies, because N is at most 7. The largest legal object therefore fits.
+/// The largest valid object fits within this limit. Client writes cannot grow a replica's copy of a
+/// key beyond 32 MiB (uncompressed), and a merge combines at most seven copies, because the
+/// replication factor is at most 7.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;

@@ -3,9 +3,10 @@
 use md5::{Digest, Md5};
 use std::fmt;
 
-/// A point on the ring: MD5 of the key, read big-endian (Dynamo, SOSP'07, section 4.1).
+/// A position on the hash ring. It is the MD5 digest of a key, interpreted as a big-endian integer
+/// (Dynamo, SOSP'07, section 4.1).
 ///
-/// `printf %s KEY | md5sum` prints the same 32 digits.
+/// `printf %s KEY | md5sum` prints a key's token as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u128);
 
@@ -15,8 +16,8 @@ impl Token {
         Self(u128::from_be_bytes(Md5::digest(key).into()))
     }
 
-    /// Returns the partition that contains this token in a ring of 2^`bits` partitions, which is
-    /// the token's top `bits` bits.
+    /// Returns the partition that contains this token in a ring of 2^`bits` partitions. The
+    /// partition number is the top `bits` bits of the token.
     pub fn partition(self, bits: u32) -> u32 {
         assert!((1..=20).contains(&bits), "a ring must have between 2 and 2^20 partitions");
         (self.0 >> (128 - bits)) as u32
@@ -28,8 +29,7 @@ impl Token {
         (Self(first), Self(first | (u128::MAX >> bits)))
     }
 
-    /// Returns the token as big-endian bytes, which sort in the order that storage uses for
-    /// records.
+    /// Returns the token as big-endian bytes, so that byte order matches token order in storage.
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }

@@ -1,4 +1,4 @@
-//! The range and text form of a time to live (TTL).
+//! Parsing, formatting and range checks for time-to-live (TTL) values.
 
 use crate::duration;
 
@@ -10,7 +10,8 @@ pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 pub const WANTED: &str =
     "a duration from 1ms to 100 years, such as 30m, 12h or 7d, or 0 for no expiry";
 
-/// Parses a TTL in the [`duration`] syntax and returns milliseconds. Only `0` means no expiry.
+/// Parses a TTL in the [`duration`] syntax and returns it in milliseconds. The literal `0` means no
+/// expiry; other zero durations, such as `0s`, are rejected.
 pub fn parse(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);

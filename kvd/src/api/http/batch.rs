@@ -29,10 +29,11 @@ use tonic::body::Body;
 /// Maximum size of a batch request body, in bytes.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Response header with the number of documents that failed.
+/// Response header with the number of documents in the batch that failed.
 const FAILED: HeaderName = HeaderName::from_static("kvd-failed");
 
-/// One document of a batch request. A document with a value is a put, and one without is a get.
+/// One JSON document in a batch request. The document is a put if it has a value, and a get
+/// otherwise.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchDocument {
@@ -44,7 +45,8 @@ struct BatchDocument {
     ttl: Option<String>,
 }
 
-/// The `what` field of the batch size error, which is matched to select HTTP status 413.
+/// The summary text of the error for an oversized batch. The handler matches on this text to
+/// respond with HTTP status 413.
 const TOO_LARGE: &str = "the batch is too large";
 
 enum BatchOperation {
@@ -69,7 +71,8 @@ pub(super) async fn handle(
     }
 }
 
-/// Validates the whole request before the first put. After that, errors are reported per document.
+/// Executes a batch request. The whole request is validated before the first put runs; later errors
+/// are reported separately for each document.
 async fn run(
     daemon: &Arc<Daemon>,
     head: Parts,
@@ -136,7 +139,7 @@ async fn run(
         }
     };
     let mut not_read = errors::into_read_failure(errors::overloaded(
-        "this key would exceed the response size limit",
+        "the key was not read because the batch response would exceed its size limit",
     ));
     let mut got = Vec::new();
     if !gets.is_empty() {
@@ -186,8 +189,8 @@ async fn run(
     Ok(response)
 }
 
-/// Derives the request ID of the document at `index` from the batch's ID, so that a retried batch
-/// repeats the same writes.
+/// Derives a deterministic request ID for the document at `index` from the batch's request ID, so
+/// that a retry of the batch uses the same IDs.
 fn request_id(batch: &Bytes, index: usize) -> Bytes {
     if batch.is_empty() {
         return Bytes::new();
@@ -196,8 +199,8 @@ fn request_id(batch: &Bytes, index: usize) -> Bytes {
     Bytes::copy_from_slice(&hash.finalize()[..16])
 }
 
-/// Parses a body into documents. Newlines between documents are optional, because `curl -d @FILE`
-/// strips them.
+/// Parses a batch request body into JSON documents. Newlines between documents are optional,
+/// because `curl -d @FILE` strips them.
 fn parse_documents(body: &[u8]) -> Result<Vec<BatchDocument>, Failure> {
     let invalid = |why: String| errors::invalid_argument("invalid batch", why);
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
@@ -230,10 +233,10 @@ impl BatchDocument {
         let context = self.context.map(|text| context::from_text(&text));
         let ttl_ms = self.ttl.map(|text| ttl::parse(&text));
         if context == Some(None) {
-            return Err("context must be a context from an earlier response".into());
+            return Err("invalid context field: expected a context from an earlier response".into());
         }
         if ttl_ms == Some(None) {
-            return Err(format!("ttl must be {}", ttl::WANTED));
+            return Err(format!("invalid ttl field: expected {}", ttl::WANTED));
         }
         let (context, ttl_ms) = (context.flatten(), ttl_ms.flatten());
         Ok(BatchOperation::Put(PutRequest {
@@ -247,8 +250,8 @@ impl BatchDocument {
     }
 }
 
-/// Returns the bytes of a field that can be given either as text (`name`) or in base64
-/// (`name_b64`).
+/// Decodes a field that can be given either as text (`name`) or in base64 (`name_b64`). Returns
+/// `None` if neither form is present.
 fn text_or_base64(
     name: &str,
     text: Option<String>,
@@ -259,7 +262,7 @@ fn text_or_base64(
         (Some(text), None) => Ok(Some(text.into())),
         (None, Some(encoded)) => match STANDARD.decode(encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(_) => Err(format!("{name}_b64 is not valid base64")),
+            Err(_) => Err(format!("invalid {name}_b64 field: expected base64")),
         },
         (None, None) => Ok(None),
     }

@@ -1,5 +1,5 @@
-//! Request options in HTTP headers. Each operation lists the options it supports, and a request with
-//! any other option is rejected before it has an effect.
+//! Parsing of the request options that are passed in HTTP headers. A request is rejected, before it
+//! has any effect, if it has an option that its operation does not support.
 
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -8,15 +8,15 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
 use proto::{context, ttl};
 
-/// Marks a write whose earlier attempt had an unknown outcome.
+/// Request header that marks a write as the retry of an attempt whose outcome is unknown.
 const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
 
 /// Request header that sets the TTL of a value.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 
-/// The known `Kvd-` headers: the request options, followed by the response headers that a client
-/// may copy into a request. Any other `Kvd-` header is a misspelled option or one from a later
-/// release.
+/// The recognized `Kvd-` header names, without the prefix. The list includes response headers,
+/// because a client may copy them into a request. Any other `Kvd-` header is assumed to be
+/// misspelled or to belong to a later release.
 const KNOWN_HEADERS: [&str; 10] = [
     "context",
     "request-id",
@@ -30,7 +30,7 @@ const KNOWN_HEADERS: [&str; 10] = [
     "values",
 ];
 
-/// An HTTP operation on keys.
+/// The kind of key-value operation that an HTTP request performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
     Get,
@@ -47,12 +47,13 @@ pub(super) enum Operation {
 pub(super) enum EntityTags {
     /// The wildcard `*`, which matches any value.
     Any,
-    /// The contexts among the listed entity tags. Tags that kvd did not issue are left out.
+    /// The causal contexts decoded from the listed entity tags. Tags that kvd did not issue are
+    /// ignored.
     Contexts(Vec<Bytes>),
 }
 
 impl EntityTags {
-    /// Returns whether a value with this context matches the tags.
+    /// Returns whether these entity tags match a value whose causal context is `context`.
     pub(super) fn matches(&self, context: &Bytes) -> bool {
         match self {
             Self::Any => true,
@@ -61,7 +62,7 @@ impl EntityTags {
     }
 }
 
-/// The options of one request.
+/// The request options parsed from HTTP headers.
 #[derive(Debug)]
 pub(super) struct Options {
     pub(super) context: Option<Bytes>,
@@ -74,7 +75,8 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Parses the options, and rejects those that the operation does not support.
+    /// Parses the request options from `headers`. Fails if `operation` does not support one of the
+    /// options.
     pub(super) fn from_headers(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
         use Operation::{Add, Batch, Delete, Get, List, Put, Touch};
         let is_unknown = |name: &&HeaderName| {
@@ -96,7 +98,8 @@ impl Options {
             is_retry: is_retry(headers, !request_id.is_empty())?,
             request_id,
         };
-        // Every 504 carries a context for the retry, which is empty if the operation takes none.
+        // Every 504 response includes a context for the retry. That context is empty if the
+        // operation does not accept one.
         let has_context = options.context.as_ref().is_some_and(|context| !context.is_empty());
         let is_write = !matches!(operation, Get | List);
         let takes_condition = matches!(operation, Get | Put | Delete);
@@ -106,19 +109,20 @@ impl Options {
             (
                 "Kvd-Context",
                 has_context && !matches!(operation, Put | Delete),
-                "it applies to PUT and DELETE of a single key; in a batch, use the context field",
+                "the header is supported only for PUT and DELETE of a single key; in a batch, \
+                 use the context field",
             ),
             ("If-Match", options.if_match.is_some() && !takes_condition, conditions),
             ("If-None-Match", options.if_none_match.is_some() && !takes_condition, conditions),
             (
                 "Kvd-Ttl",
                 options.ttl_ms.is_some() && !takes_ttl,
-                "it applies to PUT, PATCH, increments and batches",
+                "the header is supported only for PUT, PATCH, counter increments and batches",
             ),
             (
                 "Content-Range",
                 headers.contains_key(CONTENT_RANGE) && is_write,
-                "a write replaces the whole value",
+                "partial writes are not supported; a write replaces the whole value",
             ),
             (
                 "If-Unmodified-Since",
@@ -149,22 +153,22 @@ fn single_header_value<'a>(
     match (values.next().map(HeaderValue::to_str), values.next()) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(Err(_)), None) => Err(invalid_header(name.as_str(), "it must be ASCII text")),
-        (Some(_), Some(_)) => Err(invalid_header(name.as_str(), "it appears more than once")),
+        (Some(Err(_)), None) => Err(invalid_header(name.as_str(), "expected ASCII text")),
+        (Some(_), Some(_)) => Err(invalid_header(name.as_str(), "the header appears more than once")),
     }
 }
 
 fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
     let refused =
-        || invalid_header("Kvd-Context", "it must be the Kvd-Context of an earlier response");
+        || invalid_header("Kvd-Context", "expected the Kvd-Context value from an earlier response");
     single_header_value(headers, &CONTEXT)?
         .map(|text| context::from_text(text).ok_or_else(refused))
         .transpose()
 }
 
-/// Parses the entity tags in a header. Weak tags compare like strong ones: a tag identifies a
-/// version of the value rather than its encoding, so it stays exact when a compressing proxy marks
-/// it as weak.
+/// Parses the entity tags in the header `name`. Weak tags are treated as strong tags. This is safe
+/// because a tag identifies a version of the value, not its encoding, and a compressing proxy only
+/// marks the tag as weak.
 fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
     headers.get(name)?;
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
@@ -183,7 +187,7 @@ fn request_id(headers: &HeaderMap) -> Result<Bytes, Failure> {
     let is_hex = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
     let id = id.map(|id| id.to_be_bytes().to_vec().into());
-    id.ok_or_else(|| invalid_header("Kvd-Request-Id", "it must be a UUID or 32 hex digits"))
+    id.ok_or_else(|| invalid_header("Kvd-Request-Id", "expected a UUID or 32 hex digits"))
 }
 
 fn is_retry(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {
@@ -191,14 +195,14 @@ fn is_retry(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> 
         None | Some("false") => Ok(false),
         Some("true") if has_request_id => Ok(true),
         Some("true") => {
-            Err(invalid_header("Kvd-Retry", "it needs the first attempt's Kvd-Request-Id"))
+            Err(invalid_header("Kvd-Retry", "a retry requires the Kvd-Request-Id of the first attempt"))
         }
-        Some(_) => Err(invalid_header("Kvd-Retry", "it must be true or false")),
+        Some(_) => Err(invalid_header("Kvd-Retry", "expected true or false")),
     }
 }
 
 fn ttl_ms(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
-    let refused = || invalid_header("Kvd-Ttl", format!("it must be {}", ttl::WANTED));
+    let refused = || invalid_header("Kvd-Ttl", format!("expected {}", ttl::WANTED));
     single_header_value(headers, &TTL)?.map(|text| ttl::parse(text).ok_or_else(refused)).transpose()
 }
 

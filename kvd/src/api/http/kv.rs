@@ -36,10 +36,11 @@ use tonic::body::Body;
 /// Response header with the cursor for the next page. It is absent on the last page.
 const NEXT: HeaderName = HeaderName::from_static("kvd-next");
 
-/// Response header listing the nodes that did not contribute to a scan page.
+/// Response header that lists the nodes whose data is missing from a scan page.
 const MISSING: HeaderName = HeaderName::from_static("kvd-missing");
 
-/// Response header with the number of siblings after a write, if there is more than one.
+/// Response header with the number of siblings that the key has after a write. It is set only if
+/// there are at least two.
 const VALUES: HeaderName = HeaderName::from_static("kvd-values");
 
 /// Response header with the key's revision, which increases with every write in a linearizable
@@ -190,7 +191,7 @@ async fn delete(
     let params = Parameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Delete)?;
     let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
-    require_no_body(head, body, "DELETE takes no value").await?;
+    require_no_body(head, body, "a DELETE request must have an empty body").await?;
     let request = DeleteRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
@@ -224,7 +225,7 @@ async fn add(
             "specify the increment in the query, for example ?add=1",
         )
     })?;
-    require_no_body(head, body, "the increment belongs in the query: ?add=1").await?;
+    require_no_body(head, body, "specify the increment in the query string, for example ?add=1").await?;
     let timeout_ms = params.timeout_ms()?;
     let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry, ttl_ms };
     let reply = traced::add(daemon, take(&mut head.extensions), request).await?;
@@ -236,7 +237,7 @@ async fn add(
     Ok(response)
 }
 
-/// Changes the expiry of a value.
+/// Handles a `PATCH` request, which changes the TTL of a value.
 async fn touch(
     daemon: &Daemon,
     head: &mut Parts,
@@ -264,7 +265,7 @@ async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Respons
     let cursor = URL_SAFE_NO_PAD.decode(params.bytes("after")).map_err(|_| {
         errors::invalid_argument(
             "invalid query parameter after",
-            "it must be the Kvd-Next header of the previous page",
+            "expected the value of the previous page's Kvd-Next header",
         )
     })?;
     let keys_only = params.flag("keys_only")?.unwrap_or(false);
@@ -347,7 +348,8 @@ async fn read_value(
     read_body(head, body, max_bytes as usize, too_large).await
 }
 
-/// Reads a whole request body of at most `max_bytes` bytes.
+/// Reads the entire request body. Fails with the error from `too_large` if the body exceeds
+/// `max_bytes`.
 pub(super) async fn read_body(
     head: &Parts,
     mut body: Body,
@@ -379,8 +381,9 @@ async fn require_no_body(head: &Parts, body: Body, why: &str) -> Result<(), Fail
     read_body(head, body, 0, refused).await.map(drop)
 }
 
-/// Returns the precondition and the context of a put or a delete. `If-Match` and `If-None-Match`
-/// take precedence over `Kvd-Context`, which clients copy from a 504 into every retry.
+/// Returns the precondition and the causal context for a put or a delete. `If-Match` and
+/// `If-None-Match` take precedence over `Kvd-Context`, because clients copy that header from a 504
+/// response into every retry.
 fn condition(
     daemon: &Daemon,
     head: &Parts,
@@ -394,12 +397,12 @@ fn condition(
     let refused =
         |name: &str, why: &str| errors::invalid_argument(&format!("invalid {name} header"), why);
     match (&options.if_match, &options.if_none_match) {
-        (Some(_), Some(_)) => Err(refused("If-Match", "it cannot be combined with If-None-Match")),
+        (Some(_), Some(_)) => Err(refused("If-Match", "the header cannot be combined with If-None-Match")),
         (None, Some(EntityTags::Any)) => Ok((OnlyIf::Absent, None)),
-        (None, Some(_)) => Err(refused("If-None-Match", "a write supports only the value *")),
+        (None, Some(_)) => Err(refused("If-None-Match", "expected *, which is the only value supported for writes")),
         (Some(EntityTags::Any), None) => Ok((OnlyIf::Present, None)),
         (Some(EntityTags::Contexts(contexts)), None) => match &contexts[..] {
-            [] => Err(refused("If-Match", "it must be * or the ETag of an earlier response")),
+            [] => Err(refused("If-Match", "expected * or the ETag from an earlier response")),
             [only] => Ok((OnlyIf::Unchanged, Some(only.clone()))),
             several => {
                 Ok((OnlyIf::Unchanged, Some(union_of_contexts(node, keyspace, key, several)?)))
@@ -413,9 +416,11 @@ fn condition(
     }
 }
 
-/// Translates the empty context. Over HTTP it means that the client has seen no value, so the write must
-/// not replace one. In the gRPC request it would mean that the client sent no context. An invalid keyspace
-/// or key is left for the write to report.
+/// Returns the gRPC context that is equivalent to an empty HTTP context.
+///
+/// Over HTTP, an empty context means that the client has seen no value, so the write must not
+/// replace any. Over gRPC, it means that the client sent no context. This function ignores an
+/// invalid keyspace or key, because the write reports that error.
 pub(super) fn empty_context(node: &Node, keyspace: &str, key: &Bytes, is_delete: bool) -> Bytes {
     let sealed = || {
         let cluster = node.cluster().ok()?;
@@ -454,7 +459,7 @@ fn add_context(response: &mut Response<Body>, context: &[u8]) {
 }
 
 /// Builds a response whose body may be large. The body counts against the client memory budget, and
-/// the request is rejected if it does not fit.
+/// the request is rejected if the budget would be exceeded.
 pub(super) fn bytes_response(bytes: Bytes, kind: &'static str, is_head: bool) -> Response<Body> {
     let length = bytes.len();
     let body = if is_head { Bytes::new() } else { bytes };

@@ -23,7 +23,8 @@ use std::sync::Arc;
 /// Content type of the metrics response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Exponents of the exported histogram bucket bounds, which are powers of two from 128 µs to 34 s.
+/// The base-2 exponents of the exported histogram's bucket bounds, in microseconds. The bounds
+/// range from 128 µs to 34 s.
 const EXPONENTS: std::ops::RangeInclusive<u32> = 7..=25;
 
 type EncodeResult = fmt::Result;
@@ -348,8 +349,8 @@ impl MetricWriter<'_> {
     }
 }
 
-/// Aggregates the internal buckets into the exported ones. Returns each upper bound in seconds with
-/// its non-cumulative count.
+/// Merges the fine-grained internal histogram buckets into the coarser buckets that are exported to
+/// Prometheus. Returns each bucket's upper bound in seconds and its non-cumulative count.
 fn buckets(counts: &[u64; BUCKETS]) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> =
         EXPONENTS.map(|exponent| (f64::from(1_u32 << exponent) / 1e6, 0)).collect();

@@ -1,4 +1,5 @@
-//! The HTTP API for applications and health probes. It shares its port and request path with gRPC.
+//! The HTTP API for applications and health probes. It uses the same port and the same request
+//! handlers as the gRPC API.
 
 mod batch;
 mod headers;

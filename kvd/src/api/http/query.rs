@@ -30,7 +30,7 @@ impl Target {
         }
         let keyspace = String::from_utf8(percent_decode(keyspace, "the keyspace")?);
         let keyspace = keyspace.map_err(|_| {
-            errors::invalid_argument("invalid keyspace name", "it must be valid UTF-8")
+            errors::invalid_argument("invalid keyspace name", "expected valid UTF-8")
         })?;
         Ok(Self { keyspace, key })
     }
@@ -103,7 +103,7 @@ impl Parameters {
 fn invalid_parameter(name: &str, expected: &str) -> Failure {
     errors::invalid_argument(
         &format!("invalid query parameter {name}"),
-        format!("it must be {expected}"),
+        format!("expected {expected}"),
     )
 }
 

@@ -1,5 +1,5 @@
-//! Wrappers around the request handlers in `client` that attach the request's trace to log events
-//! and log slow requests.
+//! Instrumented wrappers for the request handlers in `client`. Each wrapper attaches the request's
+//! trace context to log events, and logs the request if it is slow.
 
 use crate::api::client;
 use crate::api::daemon::Daemon;
@@ -123,8 +123,8 @@ pub(in crate::api) fn trace(extensions: &Extensions) -> Option<Trace> {
     extensions.get().copied()
 }
 
-/// Runs `work` within its trace, if it has one, and logs the request if it is slow. See
-/// [`kvd_net::listener::slow::SlowRequestLog::track`].
+/// Runs `work` in the request's trace context, if there is one, and logs the request if it is slow.
+/// See [`kvd_net::listener::slow::SlowRequestLog::track`].
 pub(in crate::api) async fn instrument<T>(
     daemon: &Daemon,
     trace: Option<Trace>,

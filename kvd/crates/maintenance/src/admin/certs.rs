@@ -9,11 +9,12 @@ use proto::v1::{CertsCall, CertsReply, CertsRequest, CertsView, Level, answer, c
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long before its certificate expires a node starts to warn. The warning is repeated daily.
+/// How long before certificate expiry the node starts to warn. The warning is repeated daily.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
-/// Reports or reloads the certificates of every node, or of the node named in the request.
+/// Reports the certificate status of every node, or of the node named in the request. If requested,
+/// each node reloads its certificates first.
 pub async fn handle_request(
     node: &Arc<Node>,
     request: CertsRequest,
@@ -37,7 +38,7 @@ pub async fn handle_request(
     Ok(CertsReply { nodes: responses.into_iter().map(view).collect() })
 }
 
-/// Reports or reloads the certificates of this node.
+/// Reports this node's certificate status, after reloading the certificates if requested.
 pub fn handle_local(node: &Node, params: CertsCall) -> CertsView {
     let error = match params.reload {
         true => reload(node).err().unwrap_or_default(),
@@ -61,8 +62,8 @@ pub fn handle_local(node: &Node, params: CertsCall) -> CertsView {
     view
 }
 
-/// Reloads the certificates and the access file. If either is invalid, the current ones stay in
-/// use.
+/// Reloads the certificates and the access file. If any file is invalid, the previously loaded
+/// certificates and access rules stay in use.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! Admin commands that start a compaction and report its progress. The storage engine does the
-//! work.
+//! Admin commands that start a compaction and report its progress. The compaction itself is
+//! implemented by the storage engine.
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;

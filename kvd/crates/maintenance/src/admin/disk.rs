@@ -1,6 +1,8 @@
-//! Monitors disk usage. Above the first watermark the node warns. Above the second, or once the
-//! reserved space has been released, it rejects client puts but continues to serve gets, deletes
-//! and repair. It recovers automatically when space is freed.
+//! Monitors disk usage against two thresholds (watermarks).
+//!
+//! At the `warn` threshold, the node records a warning. At the `full` threshold, or after the
+//! reserved space has been released, the node rejects client puts but continues to serve gets,
+//! deletes and repair. It accepts puts again automatically when space is freed.
 
 use kvd_cluster::node::Node;
 use kvd_runtime::blocking;
@@ -14,9 +16,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Disk usage thresholds, in percent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
-    /// The usage at which the node warns.
+    /// The disk usage percentage at which the node records a warning.
     pub warn: u8,
-    /// The usage at which the node rejects puts.
+    /// The disk usage percentage at which the node rejects client puts.
     pub full: u8,
 }
 
@@ -67,7 +69,8 @@ fn classify_usage(space: DiskSpace, watermarks: Watermarks, reserve: bool) -> Di
     }
 }
 
-/// Returns disk usage as `df` reports it, or 0 if it is unknown.
+/// Returns the disk usage percentage, computed in the same way as `df`. Returns 0 if the disk size
+/// is unknown.
 fn used_percent(space: DiskSpace) -> u64 {
     proto::disk_used_percent(space.usable_bytes(), space.free_bytes).unwrap_or(0)
 }

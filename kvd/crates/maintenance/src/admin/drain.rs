@@ -1,4 +1,5 @@
-//! Draining a node. A drained node rejects client requests but continues to act as a replica.
+//! The admin commands that drain and undrain a node. A drained node rejects client requests but
+//! continues to act as a replica.
 
 use kvd_cluster::node::{Node, deadline};
 use kvd_net::errors::{self, Failure};

@@ -21,7 +21,8 @@ pub struct ItemCount<N> {
     pub name: N,
     /// An upper bound on the item's count.
     pub upper_bound: f64,
-    /// The maximum overestimate in `upper_bound`, inherited from evicted items.
+    /// The maximum amount by which `upper_bound` overestimates the true count. This error is
+    /// inherited from the evicted item.
     pub max_error: f64,
 }
 
@@ -56,7 +57,8 @@ impl<N: PartialEq> HeavyHitters<N> {
         }
     }
 
-    /// Decays all counts by `seconds` of elapsed time. A count halves every `half_life` seconds.
+    /// Applies `seconds` of exponential decay to all counts. A count halves every `half_life`
+    /// seconds.
     pub fn decay(&mut self, seconds: f64, half_life: f64) {
         let rest = (-seconds / half_life).exp2();
         self.total *= rest;
@@ -75,13 +77,14 @@ impl<N: PartialEq> HeavyHitters<N> {
         self.total
     }
 
-    /// Returns the total rate per second, or 0 until half a second has been observed.
+    /// Returns the combined rate of all items, in occurrences per second. Returns 0 during the
+    /// first half second.
     pub fn per_second(&self) -> f64 {
         if self.seconds < 0.5 { 0.0 } else { self.total / self.seconds }
     }
 
-    /// Returns the items that are guaranteed to have at least `share` of the total, most frequent
-    /// first.
+    /// Returns the items whose guaranteed count is at least the fraction `share` of the total, in
+    /// descending order of frequency.
     pub fn above(&self, share: f64) -> Vec<&ItemCount<N>> {
         let mut above: Vec<&ItemCount<N>> = self
             .counts
@@ -101,7 +104,8 @@ mod tests {
 
     const CAPACITY: usize = 8;
 
-    /// A step in a test history: an occurrence of an item, or elapsed time.
+    /// One step in a generated test sequence: either an occurrence of an item or the passage of
+    /// time.
     #[derive(Clone, Debug)]
     enum Step {
         Name(u8),

@@ -14,8 +14,9 @@ use std::cell::Cell;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// On average, one in this many requests is sampled. Sampling is random, because with a fixed
-/// stride a client that cycles through its keys could appear to use only one.
+/// The mean sampling period: on average, one out of every `SAMPLE_PERIOD` requests is sampled. The
+/// interval is randomized, because a fixed interval could always hit the same key of a client that
+/// cycles through its keys.
 const SAMPLE_PERIOD: u64 = 8;
 
 /// Maximum number of keys and key groups that are tracked.
@@ -24,13 +25,14 @@ const GROUPS_MAX: usize = 64;
 /// Half-life of the request counts.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
-/// Maximum number of hot groups that a node reports, because they are sent with every heartbeat.
-/// Only groups with at least `REPORTED_SHARE_MIN` of the node's requests are reported.
+/// Maximum number of hot key groups that a node reports. The limit keeps heartbeats small, because
+/// each heartbeat includes the report. A group is reported only if it receives at least
+/// `REPORTED_SHARE_MIN` of the node's requests.
 const REPORTED_GROUPS_MAX: usize = 8;
 const REPORTED_SHARE_MIN: f64 = 0.02;
 
-/// A group is a bottleneck if it receives at least this share of a node's requests while the node's
-/// CPU utilization is at least `BOTTLENECK_CPU_RATIO`.
+/// The minimum fraction of a node's requests that a key group must receive to be reported as a
+/// bottleneck. The node's CPU utilization must also be at least `BOTTLENECK_CPU_RATIO`.
 const BOTTLENECK_SHARE: f64 = 0.5;
 const BOTTLENECK_CPU_RATIO: f64 = 0.6;
 
@@ -40,7 +42,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// A key group, or a single key in a keyspace without groups.
 type Group = (KeyspaceId, Bytes);
 
-/// The tracker is global because a process runs exactly one node.
+/// The hot-key tracker. It is a global because each process runs exactly one node.
 static HOT: LazyLock<Mutex<HotKeyTracker>> = LazyLock::new(|| {
     let (counts, now) = (HeavyHitters::new(GROUPS_MAX), clock::now());
     Mutex::new(HotKeyTracker {
@@ -61,11 +63,13 @@ struct CpuUtilization {
     at: Instant,
     /// The cumulative busy time of the process's threads at `at`.
     used: Option<Duration>,
-    /// Utilization as a fraction of all CPUs, decayed with the same half-life as the counts.
+    /// CPU utilization as a fraction of all cores. It is an exponential moving average with the
+    /// same half-life as the request counts.
     ratio: f64,
 }
 
-/// Records a request for a key or key prefix. `key` is called only if the request is sampled.
+/// Records a request for a key or key prefix. The `key` closure is evaluated only if the request is
+/// sampled.
 pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     thread_local! {
         /// The number of requests to skip before the next sample.
@@ -82,7 +86,7 @@ pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     }
 }
 
-/// Locks the tracker and decays its counts to the current time.
+/// Locks the hot-key tracker and applies the decay that has accumulated since its last update.
 fn lock_tracker() -> MutexGuard<'static, HotKeyTracker> {
     let (now, mut hot) = (clock::now(), HOT.lock().unwrap_or_else(PoisonError::into_inner));
     let since = now.saturating_duration_since(hot.decayed_at);

@@ -13,12 +13,12 @@ use proto::v1::{ClusterView, StatsCall, answer, call};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Timeout for a node's status response. The only disk access involved is a free space query, so a
-/// node that takes longer cannot serve requests either.
+/// Timeout for a node's response to a status poll. Responding requires no disk access other than a
+/// free space query, so a node that exceeds this timeout cannot serve requests either.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the cluster view with fresh statistics from every node that responds, and marks the
-/// nodes that do not.
+/// Polls every node and returns a cluster view with fresh statistics. Nodes that do not respond are
+/// marked as unresponsive in the view.
 pub async fn polled_view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return view::cluster_view(node, events_since) };
     let silent = poll_all(&cluster).await;
@@ -32,8 +32,8 @@ pub async fn polled_view(node: &Node, events_since: u64) -> ClusterView {
     view
 }
 
-/// Requests statistics from every peer and stores them as its latest heartbeat. Returns the peers
-/// that did not respond, with the reason.
+/// Requests statistics from every peer, and records each response as that peer's latest heartbeat.
+/// Returns the error message for each peer that did not respond.
 async fn poll_all(cluster: &Cluster) -> BTreeMap<Uid, String> {
     let polls =
         cluster.peers.values().map(|peer| async { Some((peer.uid, poll_peer(peer).await?)) });

@@ -20,10 +20,11 @@ use proto::v1::{
 };
 use std::collections::BTreeSet;
 
-/// The keyspace whose placement is used when the ring is summarized for a single keyspace.
+/// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
 
-/// Builds the cluster view, including the events after `events_since`.
+/// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
+/// greater than `events_since`.
 pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else {
         return blank_view(node, events_since);
@@ -154,8 +155,8 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
         .collect()
 }
 
-/// Returns the members of the newest layout, followed by the leaving nodes, which that layout no
-/// longer lists.
+/// Returns the members of the newest layout, followed by the nodes that are still leaving the
+/// cluster.
 fn members_and_leaving(cluster: &Cluster) -> Vec<Member> {
     let layout = &cluster.layout;
     let leaving = cluster.history.members().into_iter();
@@ -172,7 +173,8 @@ fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
     }
 }
 
-/// A member's ID and name, with its latest statistics and their timestamp if they are recent.
+/// A member's ID, its name, and its latest statistics with their timestamp. The statistics are
+/// `None` if they are stale.
 type MemberStats = (Uid, String, Option<(NodeStats, u64)>);
 
 fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
@@ -187,8 +189,8 @@ fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
     member_stats.collect()
 }
 
-/// Extracts from each member's recent statistics what it knows about the other members' replication
-/// lag.
+/// Builds a replication lag report from each member's statistics. A report describes how far the
+/// other members lag behind the reporting member.
 fn collect_lag_reports(member_stats: &[MemberStats]) -> Vec<(Uid, String, Option<LagReport>)> {
     let to_report = |(uid, name, stats): &MemberStats| {
         (
@@ -214,8 +216,8 @@ fn wire_lag(lag: Lag) -> v1::Lag {
     v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
 }
 
-/// Returns every other member's liveness state for `target`. The state is unknown for a member that
-/// has not reported recently.
+/// Returns the liveness state of `target` as observed by each other member. The state is unknown if
+/// the observing member has not reported recently.
 fn seen_by(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
     let others = member_stats.iter().filter(|(uid, ..)| *uid != target);
     let to_seen_by = |(_, name, stats): &MemberStats| {
@@ -279,7 +281,8 @@ fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> N
     }
 }
 
-/// Collects the member names by condition, as input for the health summary.
+/// Groups the members by health condition, such as down, drained or out of disk space. The result
+/// is the input to the health summary.
 fn members(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
     let names_where = |predicate: &dyn Fn(Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
@@ -297,8 +300,8 @@ fn members(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
     }
 }
 
-/// Returns whether a node rejects requests because it is stopping or leaving, in which case the
-/// operator should not be advised to undrain it.
+/// Returns whether a node is stopping or leaving the cluster. Such a node rejects requests like a
+/// drained node, but the operator should not be advised to undrain it.
 fn is_stopping_or_leaving(nodes: &[NodeView], uid: Uid) -> bool {
     let node = nodes.iter().find(|node| node.uid[..] == uid.to_bytes());
     node.is_some_and(|node| {
@@ -333,7 +336,8 @@ fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
     views
 }
 
-/// Marks the cluster as degraded if an operation is stalled, even though requests are still served.
+/// Adds a stalled operation, if there is one, to the health summary. A healthy cluster is then
+/// reported as degraded, even though it still serves requests.
 fn with_stalled_operation(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
     verdict.headline += &format!("; {} is stalled", op.id);
@@ -346,8 +350,8 @@ fn with_stalled_operation(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     verdict
 }
 
-/// Marks the cluster as degraded if one key or key group is a node's bottleneck, because adding
-/// nodes would not help.
+/// Adds a hot key or key group to the health summary if it is a node's bottleneck. A healthy
+/// cluster is then reported as degraded, because adding nodes would not relieve the load.
 fn with_hot_key(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let mut hot = up.filter_map(|node| {

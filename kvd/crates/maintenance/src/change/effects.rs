@@ -1,5 +1,6 @@
-//! Computes the effects of a plan: how many copies move, how long that takes, what data is lost
-//! with dead nodes, and the warnings to review before applying it.
+//! Computes the effects of a plan. These are the number of partition replicas to transfer, the
+//! estimated duration, the data that would be lost by removing dead nodes, and warnings for the
+//! operator.
 
 use super::Planner;
 use super::intent::ResolvedChanges;
@@ -26,13 +27,14 @@ const DISK_HIGH_RATIO: f64 = 0.85;
 /// The minimum time that a layout transition takes, in seconds.
 const TRANSITION_SECONDS: u64 = 5;
 
-/// Maximum number of nodes that a plan lists individually as being behind a dead node.
+/// Maximum number of nodes that a data loss warning names as being out of sync with a dead node.
 const GAPS_SHOWN: usize = 3;
 
 const FORCE_DATA_LOSS: &str = "data-loss";
 
-/// The `--force` value required if a linearizable keyspace has no majority left. The missing
-/// majority may still be running across a network partition and accepting writes.
+/// The `--force` value that is required if a linearizable keyspace has lost a majority of its
+/// replicas. The unreachable replicas may still be running and accepting writes on the other side
+/// of a network partition.
 const FORCE_SECOND_MAJORITY: &str = "second-majority";
 
 /// Builds the plan for a change that produces the layout `child`.
@@ -216,7 +218,7 @@ fn plan_nodes(
     nodes
 }
 
-/// Returns a member's fair share of all copies, based on its weight.
+/// Returns the fraction of all partition replicas that a member should hold, based on its weight.
 fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
     let Some(slot) = layout.slot(uid) else { return 0.0 };
     let (mut fair, mut total) = (0.0, 0.0);
@@ -240,9 +242,11 @@ fn meets_zone_spread(layout: &Layout) -> bool {
     })
 }
 
-/// Computes the data lost with the dead nodes. Data is at risk where too few replicas remain to
-/// cover every write acknowledged by W replicas, and where all remaining replicas are known to be
-/// behind.
+/// Estimates the data that would be lost by removing the dead nodes, and returns it with warnings
+/// for the operator.
+///
+/// A partition is at risk if too few replicas remain to include every write that W replicas
+/// acknowledged, or if all remaining replicas are known to be missing writes.
 fn data_losses(
     node: &Node,
     cluster: &Cluster,
@@ -293,8 +297,8 @@ fn data_losses(
     (losses, warnings)
 }
 
-/// Returns a warning for each linearizable keyspace in which some partitions have no majority of
-/// replicas that are up and not declared dead.
+/// Returns a warning for each linearizable keyspace that has partitions without a live majority. A
+/// replica is live if its node is up and is not being removed as dead.
 fn lost_majority_warnings(
     cluster: &Cluster,
     intent: &ResolvedChanges,

@@ -34,18 +34,18 @@ pub(super) struct ResolvedChanges {
     pub disks: BTreeMap<Uid, DiskUsage>,
     /// The names and protocol levels of joining nodes.
     pub levels: Vec<(String, Level)>,
-    /// The nodes that are removed without handing off their data. `gaps` records what other nodes
-    /// are known to be missing from them.
+    /// The nodes that are removed without handing off their data. `gaps` records the writes that
+    /// only these nodes are known to hold.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), DataGap>,
-    /// The in-progress operation that this plan cancels, if any. `base` then holds the placement
-    /// tables to plan from.
+    /// The ID of the in-progress operation that this plan cancels, or an empty string. For a
+    /// cancellation, `base` holds the placement tables that planning starts from.
     pub cancels: String,
     pub base: Option<(Vec<Member>, BTreeMap<u8, Table>)>,
 }
 
 impl ResolvedChanges {
-    /// Fails if a joining node does not support the cluster's active level.
+    /// Checks that every joining node supports the cluster's active protocol level.
     pub(super) fn require_levels(&self, node: &Node) -> Result<(), Failure> {
         let active = node.features.active();
         self.levels
@@ -54,7 +54,8 @@ impl ResolvedChanges {
     }
 }
 
-/// Fails if a member could not decode a layout that contains this keyspace.
+/// Checks that every member supports the options that `keyspace` uses. A member without that
+/// support could not decode the new layout.
 pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
     let has_options = keyspace.conflicts != ConflictPolicy::Siblings
         || keyspace.ttl_ms > 0
@@ -181,7 +182,7 @@ async fn resolve_change(
         }
         change::Change::Undo(_) | change::Change::Cancel(_) => {
             return Err(errors::invalid_argument(
-                "an undo cannot contain another undo or a cancel",
+                "invalid undo steps: nested undo and cancel operations are not allowed",
                 "",
             ));
         }
@@ -214,7 +215,8 @@ async fn resolve_joining_node(
     Ok(member)
 }
 
-/// Resolves the node to remove, and checks that it is down if `dead` is set and up otherwise.
+/// Looks up the node that is to be removed. Fails unless the node is down when `dead` is set, or up
+/// when it is not.
 fn resolve_leaving_node(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -322,8 +324,8 @@ async fn undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>,
     Ok(note.undo.into_iter().rev().filter_map(|undo| undo.change).collect())
 }
 
-/// Plans the cancellation of an operation in progress. Partitions that it has not moved yet are
-/// planned from their current location, so they stay in place.
+/// Plans the cancellation of an in-progress operation. Planning starts from the current location of
+/// each partition, so partitions that have not been transferred yet stay where they are.
 async fn cancel(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -350,9 +352,11 @@ async fn cancel(
     Ok(())
 }
 
-/// Returns placement tables that describe where copies can currently be read. They match the layout
-/// before the operation for partitions that it has not flipped, and the newest layout for the rest.
-/// Slots index into the returned member list.
+/// Builds placement tables that describe which replicas currently serve reads.
+///
+/// A partition uses the newest layout if operation `op` has already switched its reads to the new
+/// replicas, and the layout `before` otherwise. The slots in the tables are indexes into the
+/// returned member list.
 fn current_placement(
     history: &History,
     before: &Layout,

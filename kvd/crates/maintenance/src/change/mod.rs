@@ -22,12 +22,12 @@ use crate::repair::scheduler::RepairScheduler;
 use kvd_cluster::node::Node;
 use std::sync::Arc;
 
-/// The node state that plans are computed from.
+/// The node components that are needed to create and apply cluster change plans.
 pub struct Planner {
-    /// This node.
+    /// The shared state of the local node.
     pub node: Arc<Node>,
-    /// The rebalancer, which knows the transfers in progress.
+    /// The rebalancer, which tracks the partition transfers in progress.
     pub moves: Arc<Rebalancer>,
-    /// The repair scheduler, which knows which replicas are out of sync.
+    /// The repair scheduler, which tracks which replicas are out of sync.
     pub repair: Arc<RepairScheduler>,
 }

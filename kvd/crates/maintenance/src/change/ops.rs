@@ -1,5 +1,6 @@
-//! Operations, which are applied plans, and their progress. Any node can compute the progress from
-//! its layout history and the transfer status that it requests from the members.
+//! Progress tracking for operations. An operation is a plan that has been applied. Any node can
+//! compute an operation's progress from its own layout history and the transfer status of each
+//! member.
 
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
 use kvd_cluster::membership::exchange;
@@ -18,7 +19,8 @@ use proto::v1::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Returns the operation metadata stored in a layout, if an operation created it.
+/// Returns the operation metadata stored in a layout, or `None` if the layout was not created by an
+/// operation.
 fn note_from_layout(layout: &Layout) -> Option<Note> {
     (!layout.note().is_empty()).then(|| decode_note(layout.note()))
 }
@@ -28,7 +30,7 @@ pub fn decode_note(bytes: &[u8]) -> Note {
     Note::decode(bytes).unwrap_or_default() // metadata from a newer release may not decode
 }
 
-/// Returns the ID of the operation that created this layout.
+/// Formats the ID of the operation that created the layout `id`.
 pub fn operation_id(id: LayoutId) -> String {
     format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
@@ -51,14 +53,14 @@ fn all_notes(history: &History) -> Vec<(LayoutId, Note)> {
     open.chain(past).collect()
 }
 
-/// Returns the operation with this ID, if it is known.
+/// Returns the operation whose generated or client-supplied ID is `name`, if it exists.
 pub async fn find(moves: &Arc<Rebalancer>, name: &str) -> Result<Option<Op>, Failure> {
     let reply = list(moves, name).await?;
     Ok(reply.ops.into_iter().next())
 }
 
-/// Lists operations, after pausing, resuming or throttling all rebalancing if the request asks for
-/// it.
+/// Handles an `Ops` request. If the request asks to pause, resume or throttle rebalancing, that
+/// command is applied first. Returns the matching operations.
 pub async fn handle(moves: &Arc<Rebalancer>, request: OpsRequest) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     if !request.op.is_empty() && find_note(node, &request.op)?.is_none() {
@@ -71,8 +73,8 @@ pub async fn handle(moves: &Arc<Rebalancer>, request: OpsRequest) -> Result<OpsR
         OpsAction::Throttle => (None, Some(request.bytes_per_second.unwrap_or(0))),
     };
     let is_command = paused.is_some() || rate.is_some();
-    // Ignore a command that names a finished operation, because it would affect other or future
-    // operations instead. A command without a name is meant to apply to those too.
+    // Ignore a command that names a finished operation, because it would affect only other or
+    // future operations. A command that names no operation is intended to apply to all of them.
     let apply_command = |history: &History| {
         let moves = request.op.is_empty() || is_in_progress(history, &request.op);
         Ok(moves.then(|| history.with_control(paused, rate)))
@@ -102,20 +104,21 @@ fn is_in_progress(history: &History, name: &str) -> bool {
     }
 }
 
-/// Returns whether the change made by this layout still has unfinished work.
+/// Returns whether the transition to the layout `id` is still in progress.
 fn is_open(history: &History, id: LayoutId) -> bool {
     let layouts = history.layouts().iter().zip(history.progress(|_, _| 0.0));
     let mut this = layouts.filter(|(layout, _)| layout.id() == id);
     this.any(|(_, progress)| !is_done(history, id, &progress))
 }
 
-/// Returns whether a layout's transition is complete. The newest layout is complete only once it is
-/// settled, which means that every node knows it and no other layout is active.
+/// Returns whether the transition to a layout is complete. For the newest layout, this requires the
+/// layout to be settled: every node has received it, and no other layout is active.
 fn is_done(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     history.settled().contains_key(&id) || (progress.is_complete() && id != history.head().id())
 }
 
-/// The number of copies that each node has fetched for each layout, as last reported.
+/// The number of partition replicas that each node last reported as fetched, keyed by layout and
+/// node.
 type FetchedCopies = BTreeMap<(LayoutId, Uid), f64>;
 
 fn collect_fetched(node: &Node, cluster: &Cluster) -> FetchedCopies {
@@ -237,7 +240,8 @@ async fn collect_transfer_status(
     answers.await
 }
 
-/// Fills in the progress of an operation that is still in progress.
+/// Fills in the state and progress fields of `op` from the layout's transition counts and the
+/// members' transfer status.
 fn fill_progress(
     cluster: &Cluster,
     layout: &Layout,
@@ -294,7 +298,8 @@ fn eta_ms(bytes: u64, per_second: u64) -> u64 {
     bytes.saturating_mul(1000).checked_div(per_second).unwrap_or(0)
 }
 
-/// Removes duplicate stall reports, which arise because every node reports the same down node.
+/// Removes duplicate stall reports. Duplicates occur when several nodes are waiting for the same
+/// down node.
 fn dedup_stalls(stuck: &mut Vec<Stuck>) {
     let mut seen = BTreeSet::new();
     stuck.retain(|it| {
@@ -379,9 +384,9 @@ fn node_shares(cluster: &Cluster, layout: &Layout, counts: &TransitionProgress) 
     nodes
 }
 
-/// Summarizes the operations in progress for the cluster view. A cancelled operation is omitted in
-/// favour of the operation that reverts it. `stuck` is a long-lasting stall reported by a node, if
-/// there is one.
+/// Summarizes the in-progress operations for the cluster view. A cancelled operation is omitted,
+/// and the operation that reverts it is listed instead. `stuck` is a prolonged stall that a node
+/// has reported, if any.
 pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<OpSummary> {
     let history = &cluster.history;
     if history.is_settled() {

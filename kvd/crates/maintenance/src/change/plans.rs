@@ -30,8 +30,8 @@ pub async fn create(planner: &Planner, request: MakePlanRequest) -> Result<Plan,
     effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
 }
 
-/// Applies a plan. Requests with the same operation ID take effect only once, even if they are
-/// concurrent.
+/// Applies a plan. The call is idempotent: requests with the same operation ID take effect only
+/// once, even if they are concurrent.
 pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), changes_digest(&request.changes));
@@ -138,23 +138,24 @@ async fn apply_new(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
 fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if request.op_id.len() > 64 || !request.op_id.bytes().all(allowed) || request.by.len() > 64 {
-        let why = "it must have at most 64 characters from A-Z a-z 0-9 . _ -";
+        let why = "expected at most 64 characters, using only letters, digits, '.', '_' and '-'";
         return Err(errors::invalid_argument("invalid operation ID", why));
     }
     Ok(())
 }
 
-/// Returns whether a change only sets a node's address. Such a change needs no majority: stored
-/// data does not depend on it, and if every node restarts at a new address, no majority can form
-/// until the addresses are updated.
+/// Returns whether a change only sets a node's address.
+///
+/// An address change does not require a majority, because stored data does not depend on it. If
+/// every node restarts at a new address, no majority can form until the addresses are updated.
 fn is_address_change(change: &v1::Change) -> bool {
     let Some(change::Change::Set(set)) = &change.change else { return false };
     set.address.is_some() && set.weight.is_none() && set.zone.is_none()
 }
 
-/// Requires a majority of nodes to be up and on the current layout. Otherwise both sides of a
-/// network partition could make conflicting changes. Those are merged later, but are rarely
-/// intended.
+/// Checks that a majority of nodes are up and have the current layout. Without this check, both
+/// sides of a network partition could make conflicting changes. Such changes are merged later, but
+/// the result is rarely what the operator intended.
 fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let ours = cluster.layout.id().to_bytes();
@@ -173,8 +174,8 @@ fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     Err(errors::plan_rejected(why, advice))
 }
 
-/// Requires a majority of nodes to be up. This weaker check is for changes that need no plan
-/// because they do not affect existing data.
+/// Checks that a majority of nodes are up, regardless of their layout version. This is sufficient
+/// for changes that do not affect existing data and therefore need no plan.
 fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let is_up = |peer: &&Arc<Peer>| peer.is_usable() && cluster.layout.member(peer.uid).is_some();
@@ -232,7 +233,7 @@ fn lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     advice
 }
 
-/// Creates a keyspace, and returns once every peer that is up has learned of it.
+/// Creates a keyspace. Returns after every peer that is up has received the new layout.
 pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,

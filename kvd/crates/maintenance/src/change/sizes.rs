@@ -11,8 +11,8 @@ use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Upper bound on space amplification, the ratio of disk usage to record bytes. Database pages are
-/// partly filled, and some are free.
+/// The upper bound on estimated space amplification, which is the ratio of disk usage to record
+/// bytes. Amplification occurs because database pages can be partly filled or free.
 const SPACE_AMPLIFICATION_MAX: f64 = 2.5;
 
 /// Estimates of the data sizes and disk usage in the cluster.
@@ -27,7 +27,8 @@ pub(super) struct SizeEstimates {
 }
 
 impl SizeEstimates {
-    /// Collects data sizes from every node. Nodes that do not respond are left out.
+    /// Collects size and disk usage estimates from every node. Nodes that do not respond are
+    /// excluded from the size estimates.
     pub(super) async fn collect(node: &Arc<Node>, cluster: &Cluster) -> Self {
         let extract = |answer| match answer {
             answer::Body::Sizes(sizes) => Some(sizes),
@@ -59,13 +60,13 @@ impl SizeEstimates {
         }
     }
 
-    /// Adds the disks of joining nodes.
+    /// Adds the disk usage of the joining nodes to the estimates.
     pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, DiskUsage>) -> Self {
         self.disks.extend(disks);
         self
     }
 
-    /// Returns the estimated record bytes that a member holds under `layout`.
+    /// Estimates the total size of the records that member `uid` stores under `layout`, in bytes.
     pub(super) fn held_by(&self, uid: Uid, layout: &Layout) -> u64 {
         let Some(slot) = layout.slot(uid) else { return 0 };
         let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
@@ -87,13 +88,14 @@ impl SizeEstimates {
     }
 }
 
-/// Returns the share of `ring` bytes that falls on `partitions` out of 2^`bits` partitions.
+/// Returns the size of `partitions` partitions, assuming that `total_bytes` are spread evenly over
+/// 2^`bits` partitions.
 fn partition_share(ring: u64, partitions: u32, bits: u32) -> u64 {
     ((u128::from(ring) * u128::from(partitions)) >> bits) as u64
 }
 
-/// Estimates the size of one full copy of each keyspace from the sizes that members report and the
-/// number of partition copies they hold.
+/// Estimates the unreplicated size of each keyspace. The estimate extrapolates from the size that
+/// each member reports and the number of partitions that it stores.
 fn estimate_keyspace_bytes(
     layout: &Layout,
     reports: &[(Uid, NodeSizes)],
@@ -123,7 +125,7 @@ pub async fn local_sizes(node: &Node) -> NodeSizes {
     NodeSizes { keyspaces: keyspaces.collect() }
 }
 
-/// The data movement between two layouts.
+/// The amount of data that must be transferred to change from one layout to another.
 #[derive(Debug, Default)]
 pub(super) struct DataMovement {
     /// The number of partition copies that each node receives.
@@ -168,7 +170,7 @@ impl DataMovement {
     }
 }
 
-/// Checks that the data each node receives fits into 90% of its free disk space.
+/// Checks that each node's incoming data would use at most 90% of its free disk space.
 pub(super) fn check_disk_space(
     cluster: &Cluster,
     child: &Layout,
@@ -203,7 +205,8 @@ mod tests {
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
     }
 
-    /// Adding a fourth node to three full replicas gives it a quarter of the copies.
+    /// A fourth node that joins three fully replicated nodes receives a quarter of all partition
+    /// replicas.
     #[test]
     fn moved_data_is_estimated_in_record_bytes() {
         let before = layout(&[1, 1, 1], 1);

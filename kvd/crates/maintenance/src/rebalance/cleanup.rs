@@ -1,5 +1,6 @@
-//! Drops partition copies that belong on other nodes or to dropped keyspaces, after handing off any
-//! data that the new replicas lack.
+//! Removes data that this node no longer owns: partitions that have moved to other nodes, and
+//! dropped keyspaces. Before a partition is removed, any writes that its new replicas are missing
+//! are sent to them.
 
 use super::synchronize::{self, SyncOutcome, SyncRequirement};
 use super::{PAGE_RECORDS, Rebalancer, lock, verify};
@@ -18,8 +19,9 @@ use proto::token::Token;
 use proto::v1::Level;
 use std::sync::Arc;
 
-/// Drops the partition copies that no active layout assigns to this node, once their replicas are
-/// in sync with it. If `fresh` is set, also considers records written since the last checkpoint.
+/// Drops the partitions that no active layout assigns to this node. A partition is dropped only
+/// after its replicas are in sync with this node. If `fresh` is set, a checkpoint runs first so
+/// that the most recent writes are included.
 pub(super) async fn drop_unowned_partitions(moves: &Rebalancer, fresh: bool) -> Result<(), String> {
     let node = &moves.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
@@ -78,7 +80,8 @@ pub(super) async fn drop_unowned_partitions(moves: &Rebalancer, fresh: bool) -> 
         left => {
             let why = why.iter().map(|(uid, why)| format!("{}: {why}", cluster.name_of(*uid)));
             let why = why.fold(String::new(), |all, why| format!("{all}; {why}"));
-            Err(format!("{left} partitions have too few verified, in-sync replicas{why}"))
+            Err(format!("cannot drop {left} partitions yet: not enough of their new replicas are \
+                 verified and in sync{why}"))
         }
     }
 }
@@ -90,9 +93,12 @@ pub(super) fn has_dropped_keyspace_data(moves: &Rebalancer) -> bool {
     cluster.layout.dropped().any(|keyspace| !gone.contains(&keyspace))
 }
 
-/// Removes the remaining data of dropped keyspaces. This is repeated until a pass finds nothing,
-/// because a transfer page or hint may have been in flight. It waits until the layout is settled,
-/// because a node that has not seen the drop may have changed the keyspace, which then survives.
+/// Removes the remaining data of dropped keyspaces.
+///
+/// A keyspace is marked as purged only when a pass finds no records, because a transfer page or
+/// hint may still have been in flight. Nothing is removed until the layout is settled, because a
+/// concurrent change to the keyspace, made by a node that has not seen the drop, would keep the
+/// keyspace alive.
 async fn purge_dropped_keyspaces(moves: &Rebalancer) -> Result<(), String> {
     let node = &moves.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
@@ -109,7 +115,7 @@ async fn purge_dropped_keyspaces(moves: &Rebalancer) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the partitions that this node has data for but does not own.
+/// Finds the partitions of a keyspace that this node stores data for but does not own.
 async fn unowned_partitions(
     moves: &Rebalancer,
     cluster: &Arc<Cluster>,
@@ -150,8 +156,8 @@ struct DropOutcome {
 /// A key and the digest that its record had when it was scanned.
 type ScannedRecord = (Key, Digest);
 
-/// Removes this node's records in a token range, except corrupt ones and those that have changed
-/// since they were scanned.
+/// Removes this node's records in a token range. Corrupt records are returned to the caller instead
+/// of being removed, and records that change after the scan are kept.
 async fn drop_range(
     node: &Arc<Node>,
     keyspace: KeyspaceId,
@@ -181,7 +187,7 @@ async fn drop_range(
     }
 }
 
-/// Removes the given records, except those whose digest has changed.
+/// Removes the given records. A record is kept if its digest has changed since it was scanned.
 async fn remove(node: &Node, copies: &[ScannedRecord]) -> Result<(), String> {
     for copies in copies.chunks(PAGE_RECORDS as usize) {
         let gone = copies.iter().map(|(key, digest)| node.store.drop_copy(key.clone(), *digest));
@@ -192,10 +198,11 @@ async fn remove(node: &Node, copies: &[ScannedRecord]) -> Result<(), String> {
     Ok(())
 }
 
-/// Tries to repair corrupt records before they are dropped. A repaired record has a new digest, so
-/// it goes through anti-entropy before it is dropped. The others are dropped as they are, because
-/// they hold nothing readable and the new owners have no better copy. Records that no node has are
-/// reported as lost.
+/// Tries to repair corrupt records before they are dropped.
+///
+/// A repaired record gets a new digest, so it is kept until anti-entropy has sent it to the new
+/// owners. An unrepairable record can be dropped, because it contains no readable data. If no other
+/// node has the record either, its loss is reported as an event.
 async fn repair_before_drop(node: &Arc<Node>, damaged: &[ScannedRecord]) {
     let keys: Vec<Key> = damaged.iter().map(|(key, _)| key.clone()).collect();
     let is_lost = |copy: &Object| copy.is_partial() && copy.clock().is_empty();
@@ -203,7 +210,7 @@ async fn repair_before_drop(node: &Arc<Node>, damaged: &[ScannedRecord]) {
     let lost = copies.iter().filter(|copy| copy.as_ref().is_ok_and(is_lost)).count();
     if lost > 0 {
         let text = format!(
-            "{lost} records are lost: they are corrupt on this node and no other node has them"
+            "lost {lost} records: the local copies are corrupt and no other node has a copy"
         );
         node.events.add(Level::Degraded, text);
     }

@@ -1,5 +1,5 @@
-//! Fetches partitions page by page from existing replicas, and limits the pages that this node
-//! serves.
+//! Fetches partitions page by page from existing replicas. Also limits the number of pages that
+//! this node serves concurrently to other nodes.
 
 use super::throttle::AdaptiveThrottle;
 use super::{PAGE_RECORDS, Rebalancer, TransferId, lock};
@@ -25,17 +25,19 @@ use tokio::sync::OwnedSemaphorePermit;
 /// Maximum number of partitions fetched concurrently.
 const CONCURRENT_FETCHES_MAX: usize = 2;
 
-/// Timeout for fetching one page, which the source reads from disk.
+/// Timeout for fetching one page. It includes the time that the source node needs to read the page
+/// from disk.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While throttled, the interval between checks for a changed rate limit.
+/// Interval at which a throttled fetch checks whether the rate limit has changed.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before retrying after a page request fails.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Fetches partitions in a background task, a few at a time. Does nothing if a fetch task is
-/// already running, in which case a later rebalancing step picks them up.
+/// Spawns a background task that fetches the given partitions with bounded concurrency. Does
+/// nothing if a fetch task is already running; a later rebalancing step then retries the
+/// partitions.
 pub(super) fn fetch_all(moves: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTask)>) {
     if moves.fetching.swap(true, Ordering::AcqRel) {
         return;
@@ -72,8 +74,9 @@ pub(super) fn fetch_all(moves: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTas
     });
 }
 
-/// Chooses the node to fetch a partition from, spreading partitions across the candidates. A node
-/// that lost data serves no pages, so it is chosen only if no other candidate is up.
+/// Chooses the node to fetch a partition from. Different partitions use different candidates, which
+/// spreads the load. A node that has lost data cannot serve pages, so it is chosen only if no other
+/// candidate is up.
 pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
     let others: Vec<Uid> = others.collect();
@@ -158,8 +161,8 @@ async fn fetch(moves: &Rebalancer, cluster: &Arc<Cluster>, id: TransferId, task:
     }
 }
 
-/// The size of a stored page in bytes, and the position it ends at (`None` at the end of the
-/// partition).
+/// The result of storing a fetched page: its size in bytes, and the position of its last record.
+/// The position is `None` for the last page of the partition.
 type StoredPage = (u64, Option<(Token, Bytes)>);
 
 async fn store_page(
@@ -197,8 +200,8 @@ fn is_paused(node: &Node) -> bool {
     node.cluster().is_ok_and(|cluster| cluster.history.control().paused)
 }
 
-/// Sleeps for as long as `bytes` take at the current rate limit, which is lowered while client
-/// requests are slow. All of a node's fetches share the limit.
+/// Enforces the transfer rate limit by sleeping after `bytes` have been fetched. The limit is
+/// shared by all fetches on this node, and is lowered while client request latency is high.
 async fn throttle_fetch(moves: &Rebalancer, from: &Peer, bytes: u64) {
     let node = &moves.node;
     let is_busy = node.admission.is_busy() || from.is_busy();

@@ -1,9 +1,9 @@
-//! Rebalancing: moves partitions to the replicas of the newest layout by driving
-//! [`kvd_core::placement::history`].
+//! Rebalancing, which transfers partitions to the replicas of the newest layout. This module
+//! performs the I/O for the state machine in [`kvd_core::placement::history`].
 //!
-//! A new replica fetches a partition page by page from one existing replica, then runs anti-entropy
-//! with every live replica. A former replica runs anti-entropy once more, so that writes only it
-//! holds are not lost, and then drops its copy. All traffic uses the background connection, is rate
+//! A new replica fetches a partition page by page from one existing replica, and then runs
+//! anti-entropy with every live replica. A former replica runs a final anti-entropy round before it
+//! drops its copy, so that no write is lost. All traffic uses the background connection, is rate
 //! limited, and yields to client requests.
 
 mod checkpoint;
@@ -43,8 +43,8 @@ use verify::Verifications;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval between checks for data that this node should not hold, while no transition is in
-/// progress.
+/// Interval between checks for partitions that this node stores but no longer owns. It applies when
+/// no layout transition is in progress.
 const SWEEP_EVERY: Duration = Duration::from_secs(300);
 
 /// Interval between cleanup passes during a layout transition.
@@ -62,23 +62,24 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Minimum interval between checkpoints of the transfer progress.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a leaving node tries to notify a remaining member. It retries every `LEAVE_PAUSE`.
+/// How long a leaving node tries to notify a remaining member of its departure. Attempts are
+/// `LEAVE_PAUSE` apart.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long rebalancing may make no progress before it needs an operator's attention.
+/// How long rebalancing can be stalled before it is flagged as needing operator attention.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// The window over which transfer rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// Identifies a partition transfer by keyspace, partition bits, partition and the layout that
-/// caused it.
+/// The identifier of a partition transfer. It consists of the keyspace, the number of partition
+/// bits, the partition, and the layout that requires the transfer.
 type TransferId = (KeyspaceId, u32, u32, LayoutId);
 
 /// The rebalancing state of a node.
 pub struct Rebalancer {
-    /// The node being rebalanced.
+    /// The shared state of the local node.
     pub node: Arc<Node>,
     tree: Arc<MerkleTree>,
     scrub: Arc<Scrubber>,
@@ -88,20 +89,22 @@ pub struct Rebalancer {
     fetching: AtomicBool,
     /// Notified when this node has left the cluster, which makes the process exit.
     departed: Notify,
-    /// The rate limit in bytes per second, unless an operator has overridden it.
+    /// The default transfer rate limit, in bytes per second. An operator can override it at
+    /// runtime.
     default_rate: u64,
     outbound_permits: Arc<Semaphore>,
     transfers: Mutex<BTreeMap<TransferId, Transfer>>,
     waits: Mutex<StallTracker>,
-    /// The time, source and size of each recently received page.
+    /// The arrival time, source node and size in bytes of each recently received transfer page.
     received: Mutex<Vec<(Instant, Uid, u64)>>,
     pace: Mutex<AdaptiveThrottle>,
     /// Dropped keyspaces whose data has been completely removed from this node.
     dropped: Mutex<BTreeSet<KeyspaceId>>,
     moved_at_ms: AtomicU64,
-    /// The reason why this node cannot hand off its data yet, and when it became blocked.
+    /// The reason why this node cannot hand off its data yet, and the time at which the handoff
+    /// became blocked.
     handoff_blocker: Mutex<Option<(String, u64)>>,
-    /// The number of verification requests made so far, used to rotate among the peers.
+    /// The number of verification rounds so far. It is used to select peers in round-robin order.
     verification_rounds: AtomicUsize,
     proofs: Mutex<Verifications>,
 }
@@ -110,20 +113,22 @@ pub struct Rebalancer {
 #[derive(Clone, Debug, Default)]
 struct Transfer {
     from: Option<Uid>,
-    /// The position up to which all records have been fetched, inclusive.
+    /// The position of the last fetched record. All records up to and including this position have
+    /// been fetched.
     cursor: Option<(Token, Bytes)>,
     bytes: u64,
     is_fetched: bool,
     synced: bool,
     running: bool,
-    /// The reason why the transfer is stalled, if it is. `since_ms` is when the stall began.
+    /// The reason why the transfer is stalled, or an empty string. `since_ms` is the time at which
+    /// the stall began.
     why: String,
     since_ms: u64,
 }
 
 impl Rebalancer {
-    /// Creates the rebalancer for a node. It fetches at most `bytes_per_second` unless an operator
-    /// sets another limit.
+    /// Creates the rebalancer for a node. `bytes_per_second` is the default limit on its fetch
+    /// rate.
     pub fn new(
         node: &Arc<Node>,
         (tree, scrub, hints): (&Arc<MerkleTree>, &Arc<Scrubber>, &Arc<HintedHandoff>),
@@ -151,7 +156,7 @@ impl Rebalancer {
         })
     }
 
-    /// Wakes the rebalancing loop because progress has changed.
+    /// Wakes the rebalancing loop so that it re-evaluates the layout transition.
     fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -161,7 +166,7 @@ impl Rebalancer {
         self.departed.notified().await;
     }
 
-    /// Records why this node cannot hand off its data, or clears the reason if `why` is `None`.
+    /// Records the reason why this node cannot hand off its data. `None` clears the reason.
     fn set_handoff_blocker(&self, why: Option<String>) {
         let mut keeps = lock(&self.handoff_blocker);
         let since_ms = keeps.as_ref().map_or_else(clock::now_ms, |(_, since_ms)| *since_ms);
@@ -225,7 +230,7 @@ pub async fn run(moves: Arc<Rebalancer>) {
     }
 }
 
-/// Periodically drops the partition copies that this node no longer owns. Runs until the node
+/// Periodically drops this node's copies of partitions that it no longer owns. Runs until the node
 /// stops.
 pub async fn sweep(moves: Arc<Rebalancer>) {
     let node = &moves.node;
@@ -265,7 +270,8 @@ pub async fn sweep(moves: Arc<Rebalancer>) {
     }
 }
 
-/// Returns whether this node is no longer a member and no other node is waiting for it.
+/// Returns whether this node's removal from the cluster is complete, and logs the removal if so. A
+/// removal is complete when no other node is waiting for this one.
 fn check_removed(node: &Node, cluster: &Cluster) -> bool {
     let is_member = cluster.layout.member(node.uid).is_some();
     let settled = cluster.history.is_settled() && !is_member;
@@ -284,8 +290,8 @@ fn check_removed(node: &Node, cluster: &Cluster) -> bool {
     gone
 }
 
-/// Stops the process once a remaining member knows that this node has left. Otherwise the cluster
-/// would wait for it forever.
+/// Notifies the remaining members that this node has left, and then signals the process to shut
+/// down. Without the notification, the cluster would wait for this node indefinitely.
 async fn announce_departure(moves: &Rebalancer) {
     let node = &moves.node;
     let until = clock::now() + LEAVE_TIMEOUT;
@@ -301,7 +307,7 @@ async fn announce_departure(moves: &Rebalancer) {
     moves.departed.notify_one();
 }
 
-/// Advances the layout transition as far as is currently possible.
+/// Performs every step of the layout transition that this node can currently perform.
 async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
     let (node, me) = (&moves.node, moves.node.uid);
     // Close old replica sets first, because writers are waiting for that.
@@ -347,8 +353,8 @@ async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
 
 // === Fetching partitions ===
 
-/// Starts fetching the partitions that this node still lacks, and runs anti-entropy on those that
-/// it has.
+/// Starts fetching the partitions that this node has not received yet, and runs anti-entropy on the
+/// partitions that it has already fetched.
 async fn sync(
     moves: &Arc<Rebalancer>,
     cluster: &Arc<Cluster>,

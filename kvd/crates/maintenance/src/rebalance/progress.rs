@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How long a step must wait before it counts as stalled. Shorter waits are normal, because steps
-/// depend on each other and failures are retried within a second.
+/// How long a rebalancing step must be blocked before it is reported as stalled, in milliseconds.
+/// Shorter waits are normal, because steps depend on each other and failures are retried within a
+/// second.
 const STUCK_AFTER_MS: u64 = 10_000;
 
 /// Returns whether a wait has lasted long enough to be reported as a stall.
@@ -21,8 +22,8 @@ fn is_stuck(since_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS
 }
 
-/// The steps that are not making progress. Each rebalancing pass collects them anew, and the result
-/// of the last complete pass is reported.
+/// A tracker for blocked rebalancing steps. Each rebalancing pass rebuilds the list of blocked
+/// steps, and status reports use the list from the last completed pass.
 #[derive(Debug, Default)]
 pub(super) struct StallTracker {
     reported: Vec<Stuck>,
@@ -38,7 +39,8 @@ impl StallTracker {
         self.collecting.clear();
     }
 
-    /// Records a waiting step. Partitions that wait for the same reason are merged into one entry.
+    /// Records a blocked step. Partitions that are blocked for the same reason are merged into one
+    /// entry.
     fn add(&mut self, it: Stuck) {
         match self.collecting.iter_mut().find(|other| is_same_stall(other, &it)) {
             Some(same) => same.more += 1 + it.more,
@@ -87,7 +89,7 @@ pub(super) fn record_stall(
     });
 }
 
-/// Records the down nodes whose pending steps block the layout transition.
+/// Records a stall for each down node that is blocking the layout transition.
 pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     // A node that has just joined is about to be connected, so it does not count as down.
     let is_down = |peer: &&Arc<Peer>| !peer.is_usable() && !peer.is_new();
@@ -147,7 +149,8 @@ fn fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
 }
 
 impl Rebalancer {
-    /// Returns the number of partition copies that this node has fetched for each layout.
+    /// Returns the number of partitions that this node has fetched for each layout. Partly fetched
+    /// partitions count as fractions.
     pub fn fetched(&self) -> Vec<Fetched> {
         let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
         for ((_, bits, partition, origin), copy) in lock(&self.transfers).iter() {
@@ -191,7 +194,8 @@ impl Rebalancer {
         }
     }
 
-    /// Returns the oldest stall on this node if nothing has progressed for [`ATTENTION_AFTER`].
+    /// Returns the oldest stall on this node, provided that rebalancing has made no progress for
+    /// [`ATTENTION_AFTER`].
     pub fn prolonged_stall(&self) -> Option<Stuck> {
         let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
         let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
@@ -236,7 +240,8 @@ fn oldest_prolonged_stall(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> O
     (stood_ms > ATTENTION_AFTER.as_millis() as u64).then_some(first)
 }
 
-/// Returns why a transfer is stalled, or an empty string if it has not been stalled for long.
+/// Returns the reason why a transfer is stalled, or an empty string if it has been blocked for less
+/// than `STUCK_AFTER_MS`.
 fn stall_reason(copy: &Transfer, now_ms: u64) -> String {
     match is_stuck(copy.since_ms, now_ms) {
         true => copy.why.clone(),
@@ -264,7 +269,8 @@ mod tests {
         assert_eq!(oldest_prolonged_stall(Vec::new(), 0, 90_000), None);
     }
 
-    /// Runs one pass in which `partitions` partitions wait for the same reason.
+    /// Simulates one rebalancing pass in which `partitions` partitions are blocked for the same
+    /// reason. Returns the reported stalls.
     fn run_pass(waits: &mut StallTracker, partitions: u32, now_ms: u64) -> Vec<Stuck> {
         waits.begin();
         let one = |partition| Stuck { partition, why: "n2 is busy".into(), ..Stuck::default() };

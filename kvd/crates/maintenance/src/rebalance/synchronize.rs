@@ -1,5 +1,5 @@
-//! Runs anti-entropy with the replicas that a layout transition requires, and decides whether peers
-//! may do so with this node.
+//! Runs the anti-entropy rounds that a layout transition requires. Also validates such requests
+//! when they come from peers.
 
 use super::Rebalancer;
 use crate::repair::anti_entropy::{self, SpanGroupId, SpanGroups};
@@ -22,11 +22,12 @@ use std::sync::Arc;
 pub(super) struct SyncRequirement {
     pub(super) keyspace: KeyspaceId,
     pub(super) partition: u32,
-    /// The layout that introduced the new replica set, if the sync is for one.
+    /// The layout that introduced the new replica set, or `None` if the sync precedes dropping the
+    /// partition.
     pub(super) origin: Option<LayoutId>,
-    /// The layout under which the peers are queried as replicas.
+    /// The layout in which the peers are replicas of the partition.
     pub(super) under: LayoutId,
-    /// The replicas that may be used, excluding this node.
+    /// The replicas that this node may synchronize with, excluding itself.
     pub(super) candidates: Vec<Uid>,
     /// The minimum number of candidates that must be in sync.
     pub(super) needed: usize,
@@ -38,14 +39,15 @@ impl SyncRequirement {
     }
 }
 
-/// Whether each partition is in sync, and the error for each peer that could not be synchronized.
+/// The result of synchronizing a list of partitions. It records whether each partition is in sync,
+/// and the error for each peer that failed.
 pub(super) struct SyncOutcome {
     pub(super) done: Vec<bool>,
     pub(super) why: BTreeMap<Uid, String>,
 }
 
-/// Synchronizes each partition with all its live candidates, and with at least the number that it
-/// requires.
+/// Synchronizes each partition with all of its live candidate replicas. A partition is in sync only
+/// if at least its required number of replicas took part.
 pub(super) async fn sync_partitions(
     moves: &Rebalancer,
     cluster: &Arc<Cluster>,
@@ -55,8 +57,8 @@ pub(super) async fn sync_partitions(
     SyncOutcome { done: level.iter().map(Result::is_ok).collect(), why }
 }
 
-/// For each partition, either success or the peer that it is waiting for, if any. Also holds the
-/// error for each peer.
+/// The detailed result of synchronizing a list of partitions. A partition that is not in sync
+/// records the peer that blocks it, if known. Errors are recorded per peer.
 struct SyncResults {
     in_sync: Vec<Result<(), Option<Uid>>>,
     why: BTreeMap<Uid, String>,
@@ -128,8 +130,8 @@ async fn compare_all(
     compared
 }
 
-/// Chooses the peers to synchronize each partition with. A partition that is waiting for a peer is
-/// skipped, because it could not complete.
+/// Chooses the peers to synchronize each partition with. A partition is skipped if a required peer
+/// is unavailable, because its sync could not complete.
 fn choose_peers(
     cluster: &Cluster,
     needs: &[SyncRequirement],
@@ -154,7 +156,7 @@ fn choose_peers(
     (compared, chosen)
 }
 
-/// Classifies a replica's availability as an anti-entropy partner.
+/// Classifies whether a replica is available as a peer for anti-entropy.
 fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
     let Some(peer) = cluster.peers.get(&uid) else { return PartnerState::Dead }; // not a member
     match (peer.is_usable(), peer.has_lost_data()) {
@@ -168,8 +170,8 @@ fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
     }
 }
 
-/// Returns why a replica cannot be synchronized with, or `None` if it has just joined and is about
-/// to be connected.
+/// Returns the reason why this node cannot synchronize with a replica. Returns `None` for a replica
+/// that has just joined, because its connection is still being established.
 fn unavailable_reason(cluster: &Cluster, uid: Uid) -> Option<String> {
     match cluster.peers.get(&uid) {
         Some(peer) if peer.is_new() => None,
@@ -182,7 +184,8 @@ fn unavailable_reason(cluster: &Cluster, uid: Uid) -> Option<String> {
     }
 }
 
-/// Runs anti-entropy for the given tasks, and returns those that are now in sync.
+/// Runs anti-entropy for the given sync tasks, and returns the tasks whose partitions are now in
+/// sync.
 pub(super) async fn run_sync_tasks(
     moves: &Rebalancer,
     cluster: &Arc<Cluster>,
@@ -238,8 +241,9 @@ fn requirement_for_task(
     }
 }
 
-/// Checks that a peer may synchronize with this node for a new replica set. This node must know
-/// that set, must not have lost data, and must still be readable under the previous layout.
+/// Checks that a peer that is joining a new replica set may synchronize from this node. This node
+/// must have the layout that introduced the set, must not have lost data, and must still serve
+/// reads under the previous layout.
 pub async fn check_sync_allowed(
     node: &Arc<Node>,
     from: Uid,

@@ -2,26 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-/// Minimum interval between rate adjustments, so that request latency can reflect the previous one.
+/// Minimum interval between rate adjustments. It gives request latency time to respond to the
+/// previous adjustment.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of times that the rate is halved, so that transfers finish even under sustained
-/// load.
+/// Maximum number of times that the transfer rate is halved. The cap ensures that transfers finish
+/// even under sustained client load.
 const HALVINGS_MAX: u32 = 6;
 
-/// The lowest rate that backing off can reach, in bytes per second.
+/// The minimum transfer rate after backoff, in bytes per second.
 const FLOOR: u64 = 1024 * 1024;
 
-/// The base rate for backing off when no limit is configured, in bytes per second.
+/// The rate from which backoff starts if no rate limit is configured, in bytes per second.
 const UNLIMITED_BASE_RATE: u64 = 1024 * 1024 * 1024;
 
-/// An adaptive rate limiter. It halves the rate while requests are much slower than normal, and
-/// otherwise doubles it up to the configured limit.
+/// An adaptive rate limiter for partition transfers. At each adjustment, it halves the rate if
+/// client request latency is elevated, and otherwise doubles the rate, up to the configured limit.
 #[derive(Debug, Default)]
 pub(super) struct AdaptiveThrottle {
     halvings: u32,
     adjusted_at: Option<Instant>,
-    /// The time at which the bytes fetched so far are within the rate limit.
+    /// The earliest time at which the next fetch can start without exceeding the rate limit.
     ready_at: Option<Instant>,
 }
 

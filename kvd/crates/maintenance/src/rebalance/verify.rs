@@ -1,6 +1,8 @@
-//! Verifies the new replicas before this node drops its copy of a partition. Merkle hashes describe
-//! what was written, so they do not reveal later corruption. Each new owner therefore scrubs the
-//! partition first, and can repair corrupt records from this node while its copy still exists.
+//! Verifies the new replicas of a partition before this node drops its own copy.
+//!
+//! Matching Merkle hashes are not sufficient, because they are computed at write time and do not
+//! reveal later corruption. Each new owner therefore scrubs the partition first, while it can still
+//! repair corrupt records from this node's copy.
 
 use super::synchronize::SyncRequirement;
 use super::{Rebalancer, lock};
@@ -19,16 +21,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long a peer verifies before it responds with its progress. A read in progress may delay the
-/// response.
+/// How long a node verifies records before it responds to a verification request with its progress.
+/// A disk read in progress can delay the response further.
 const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long one cleanup pass waits for verification, so that verified partitions can be dropped.
-/// The pass waits longer if none has been verified yet.
+/// How long a cleanup pass waits for verification before it drops the partitions that have been
+/// verified so far. The pass keeps waiting until at least one partition has been verified.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a verification remains valid, so that it is not repeated while waiting for other peers.
+/// How long a peer's verification result remains valid. Caching the result avoids repeating the
+/// verification while other peers are still pending.
 const VERIFICATION_TTL: Duration = Duration::from_secs(3600);
 
 /// The partitions that each peer has verified.
@@ -37,8 +40,8 @@ pub(super) struct Verifications(BTreeMap<Uid, Verification>);
 
 #[derive(Debug)]
 struct Verification {
-    /// When the connection to the peer was established. A reconnect invalidates the verification,
-    /// because the peer may have restarted with another disk.
+    /// The time at which the connection to the peer was established. A reconnect invalidates the
+    /// verification, because the peer may have restarted with a different disk.
     connected_ms: u64,
     since: Instant,
     parts: PartitionSet,
@@ -61,7 +64,7 @@ impl Verifications {
         partitions.for_each(|partition| _ = verification.parts.insert(bits, partition));
     }
 
-    /// Forgets all verifications once there is nothing left to drop.
+    /// Discards all verification results. Called when no partitions remain to be dropped.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -73,9 +76,9 @@ impl Verification {
     }
 }
 
-/// Asks the required number of candidates to verify each partition, then removes the live
-/// candidates that have not verified it. Returns the error for each peer whose verification is
-/// incomplete.
+/// Requests verification of each partition from the required number of new owners. Live candidates
+/// that have not verified a partition are then removed from its candidate list. Returns an error
+/// message for each peer that did not finish.
 pub(super) async fn verify_new_owners(
     moves: &Rebalancer,
     cluster: &Cluster,
@@ -108,8 +111,8 @@ pub(super) async fn verify_new_owners(
     requests.into_iter().filter_map(|(uid, outcome)| Some((uid, outcome.err()?))).collect()
 }
 
-/// Asks a peer to verify its copies of these partitions, and records those that it completes in
-/// time.
+/// Requests that a peer verify its copies of `partitions`, and records the partitions that it
+/// verifies before the timeout.
 async fn request_verification(
     moves: &Rebalancer,
     peer: &Peer,
@@ -173,7 +176,7 @@ impl Rebalancer {
         let spans = spans.ok_or_else(|| {
             errors::invalid_argument(
                 "invalid Merkle tree spans",
-                "there are too many, or they extend beyond the ring",
+                "the request has too many spans, or a span extends beyond the ring",
             )
         })?;
         let until = clock::now() + RESPONSE_INTERVAL;

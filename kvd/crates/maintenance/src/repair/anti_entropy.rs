@@ -28,24 +28,25 @@ use std::time::{Duration, Instant};
 /// Maximum number of leaves whose digests are fetched from both sides concurrently.
 const LEAVES_MAX: usize = 64;
 
-/// Maximum number of keys that are read, merged and sent concurrently. This bounds the number of
-/// objects in memory.
+/// Maximum number of keys that are repaired concurrently. This limit bounds the number of objects
+/// in memory.
 const KEYS_MAX: usize = 16;
 
-/// Maximum number of leaves that a round rechecks because their hashes differ although their
-/// records match. Later rounds handle the rest.
+/// Maximum number of suspect Merkle leaves that one round rechecks. A leaf is suspect if its hashes
+/// differ between the nodes although its records match. Additional suspect leaves are left for
+/// later rounds.
 const SUSPECTS_MAX: usize = 64;
 
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for requesting up-to-date hashes. The peer must first checkpoint and merge its sorted
-/// runs while still accepting writes.
+/// Timeout for requesting up-to-date Merkle hashes from a peer. It is long because the peer must
+/// first run a checkpoint and merge its sorted runs, while it continues to accept writes.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum time to back off from a busy peer before each batch, so that repair slows down but never
-/// stops.
+/// Maximum time to wait for a busy peer before each batch. The cap ensures that repair slows down
+/// under load but never stops.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const BACKOFF_STEP: Duration = Duration::from_millis(50);
 
@@ -55,32 +56,33 @@ pub struct AntiEntropyRound<'a> {
     tree: &'a MerkleTree,
     cluster: &'a Arc<Cluster>,
     peer: &'a Arc<Peer>,
-    /// Whether both sides have brought their hashes up to date during this round.
+    /// Whether both nodes have refreshed their Merkle hashes during this round.
     is_fresh: bool,
-    /// Leaves whose hashes differ although their records match.
+    /// The Merkle leaves whose hashes differ between the two nodes although their records match.
     suspects: Vec<(KeyspaceId, u32)>,
-    /// The number of leaves in this node's tree that were wrong and have been rebuilt.
+    /// The number of local Merkle leaves that had incorrect hashes and were rebuilt.
     pub rebuilt: u64,
     /// The number of divergent keys that could not be repaired.
     pub unrepaired: u64,
-    /// The error for one of the unrepaired keys.
+    /// The error message from the most recent repair failure.
     pub why: String,
-    /// The locations of the unrepaired keys.
+    /// The keys and span groups that still diverge after this round.
     divergent: Divergence<SpanGroupId>,
-    /// Set if the round is part of a layout transition. Holds the layout that introduced the new
-    /// replica set, which the peer must know, and the layout under which the peer must still be
-    /// readable.
+    /// The layouts of the transition that this round belongs to, if any. The first layout
+    /// introduced the new replica set, and the peer must have received it. The second is the layout
+    /// under which the peer must still serve reads.
     transition: Option<(LayoutId, LayoutId)>,
-    /// A callback that receives the number of repaired keys. It is `None` during rebalancing, which
-    /// does not count as repair.
+    /// A callback that receives the number of repaired keys. It is `None` during rebalancing,
+    /// because transferred keys are not counted as repairs.
     on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
-    /// Whether the peer has lost data. If so, this round only merges the keys that the peer has,
-    /// and leaves the peer to fetch the rest in its own rounds.
+    /// Whether the peer has lost data. If so, this round merges only the keys that the peer still
+    /// has. The peer fetches its missing keys in its own rounds.
     is_lossy: bool,
 }
 
 impl<'a> AntiEntropyRound<'a> {
-    /// Creates a round. `on_repaired` is called with the number of keys in each repaired batch.
+    /// Creates an anti-entropy round with `peer`. After each batch, `on_repaired` is called with
+    /// the number of keys that were repaired.
     pub fn new(
         (node, tree): (&'a Arc<Node>, &'a MerkleTree),
         cluster: &'a Arc<Cluster>,
@@ -105,18 +107,20 @@ impl<'a> AntiEntropyRound<'a> {
     }
 }
 
-/// The Merkle tree spans to compare, grouped by keyspace, by the layout under which the peer is a
-/// replica, and, for a layout transition, by the layout that introduced the new replica set. The
-/// peer must know the new layout and remain readable under the old one for the whole round.
+/// The Merkle tree spans to compare, grouped by `SpanGroupId`.
+///
+/// A group ID consists of the keyspace, the layout in which the peer is a replica, and, during a
+/// transition, the layout that introduced the new replica set. For the whole round, the peer must
+/// have the new layout and must still serve reads under the old one.
 pub type SpanGroups = BTreeMap<SpanGroupId, Vec<Span>>;
 pub type SpanGroupId = (KeyspaceId, LayoutId, Option<LayoutId>);
 
-/// Synchronizes the given spans with a peer. Returns the ranges that still differ and the error for
-/// one of them. If `is_lossy` is set, only the keys that the peer has are merged.
+/// Synchronizes the given Merkle tree spans with a peer. Returns the ranges that still diverge, and
+/// the most recent error message. If `is_lossy` is set, only the keys that the peer has are merged.
 ///
 /// # Errors
 ///
-/// Fails if the round was aborted, so that nothing is known about any span.
+/// Fails if the round was aborted. The state of every span is then unknown.
 pub async fn sync_with_peer(
     (node, tree): (&Arc<Node>, &MerkleTree),
     cluster: &Arc<Cluster>,
@@ -183,8 +187,8 @@ impl AntiEntropyRound<'_> {
         self.recheck_suspect_leaves().await
     }
 
-    /// Compares spans, then checks that the peer's replica set was not closed in the meantime.
-    /// Writes may have bypassed a closed set.
+    /// Compares and repairs the given spans, then checks that the peer's replica set was not closed
+    /// during the comparison. A closed replica set may have missed writes.
     async fn compare_and_confirm_open(
         &mut self,
         keyspace: KeyspaceId,
@@ -223,8 +227,9 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Raises this node's ballot floor to cover the peer's Paxos promises. Those promises must bind
-    /// this node once it votes in the peer's place, or after it has lost its own promises.
+    /// Raises this node's ballot floor to the peer's highest promised Paxos ballot. This node must
+    /// honour the peer's promises when it replaces the peer as an acceptor, or after it has lost
+    /// its own promises.
     async fn adopt_peer_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
         if !keyspace.is_linearizable() {
             return Ok(());
@@ -254,8 +259,8 @@ impl AntiEntropyRound<'_> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
-    /// Requests up-to-date hashes, which may take minutes. Empty probe calls detect a dead
-    /// connection within the normal timeout in the meantime.
+    /// Requests up-to-date Merkle hashes from the peer, which can take minutes. While waiting, it
+    /// sends empty probe calls so that a dead connection is detected within the normal timeout.
     async fn call_with_probes(
         &self,
         request: TreeCall,
@@ -306,8 +311,10 @@ impl AntiEntropyRound<'_> {
         sums.filter(|sums| sums.len() == count).ok_or_else(|| "sent invalid Merkle hashes".into())
     }
 
-    /// Fetches the peer's digests for a key range in a leaf. Returns per-record digests, or digests
-    /// of runs of records if `runs` is set and there are many, and whether more remain.
+    /// Fetches the peer's digests for a key range within a Merkle leaf.
+    ///
+    /// Returns the per-record digests, the per-run digests, and whether more records remain. The
+    /// peer sends one digest per run of records only if `runs` is set and the range is large.
     async fn peer_digests(
         &self,
         keyspace: KeyspaceId,
@@ -339,8 +346,8 @@ impl AntiEntropyRound<'_> {
         Ok((records, runs, more))
     }
 
-    /// Returns the divergent keys in the window of a leaf that starts after `after`, and the key
-    /// after which the next window starts.
+    /// Finds the divergent keys in one page of a Merkle leaf, starting after the key `after`. Also
+    /// returns the cursor for the next page, if there is one.
     async fn divergent_keys_in_window(
         &self,
         keyspace: KeyspaceId,
@@ -404,7 +411,8 @@ impl AntiEntropyRound<'_> {
         keys
     }
 
-    /// Repairs the divergent keys in up to [`LEAVES_MAX`] leaves, one window at a time.
+    /// Repairs the divergent keys in up to [`LEAVES_MAX`] Merkle leaves, processing each leaf page
+    /// by page.
     async fn repair_leaves(&mut self, keyspace: KeyspaceId, leaves: &[u32]) -> Result<(), String> {
         let mut open: Vec<(u32, Option<Key>)> =
             leaves.iter().map(|leaf_index| (*leaf_index, None)).collect();
@@ -453,8 +461,8 @@ impl AntiEntropyRound<'_> {
         Ok(())
     }
 
-    /// Merges both copies of a key, writes the result to each side that is behind, and repairs
-    /// corrupt copies.
+    /// Merges the local and remote copies of a key, and writes the result to each node whose copy
+    /// is stale. Corrupt copies are also repaired.
     async fn repair_key(&self, key: &Key) -> KeyRepairOutcome {
         let deadline = clock::now() + KEY_TIMEOUT;
         let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
@@ -504,14 +512,17 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Finishes repairing a key in a linearizable keyspace. A replica rejects values below its
-    /// promised ballot, so a new Paxos round may be needed. Promises alone cannot be compared,
-    /// because both copies then appear empty.
+    /// Completes the repair of a key in a linearizable keyspace.
     ///
-    /// A node that is taking over the peer's data is in sync once it has `owed`, the state that the
-    /// peer had when it was read. Later decisions do not depend on anything that this node has
-    /// lost, and waiting for equality could take forever on a frequently written key. Updating the
-    /// peer may also require this node's vote, which it regains only once it is in sync.
+    /// A new Paxos round may be needed, because a replica rejects values below its promised ballot.
+    /// A round is also needed if the copies contain only promises, because both then appear empty
+    /// and cannot be compared.
+    ///
+    /// A node that is taking over the peer's data is in sync once it has `owed`, which is the
+    /// peer's state at the time of the read. It does not wait for the copies to become equal, for
+    /// three reasons. Later decisions do not depend on anything that this node has lost. A
+    /// frequently written key might never be equal. Updating the peer may require this node's vote,
+    /// which it regains only once it is in sync.
     async fn repair_register(
         &self,
         key: &Key,
@@ -543,9 +554,9 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Extracts the object from a read result. A corrupt copy that cannot be repaired yet is an
-    /// error for a repair round. It does not block rebalancing, because it holds nothing readable
-    /// to transfer.
+    /// Extracts the object from a replica read result. During repair, an unrepairable corrupt copy
+    /// is an error. During rebalancing it is accepted, because it contains no readable data to
+    /// transfer.
     fn object_from_read(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
         match held {
             Err(error) if error.is_corrupt_copy() && self.on_repaired.is_none() => {
@@ -555,9 +566,12 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Rechecks leaves whose hashes differ although their records match. Usually a write arrived
-    /// between the two checkpoints or the peer's hash is wrong, and the local hash is correct. If
-    /// the local hash is still wrong after a new checkpoint, the leaf is rebuilt.
+    /// Rechecks the Merkle leaves whose hashes differ between the nodes although their records
+    /// match.
+    ///
+    /// The local hash is usually correct: either a write arrived between the two nodes'
+    /// checkpoints, or the peer's hash is wrong. A leaf is rebuilt only if its local hash still
+    /// does not match its records after a new checkpoint.
     async fn recheck_suspect_leaves(&mut self) -> Result<(), String> {
         let mut suspects = std::mem::take(&mut self.suspects);
         for after_checkpoint in [false, true] {

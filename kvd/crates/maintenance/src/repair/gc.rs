@@ -1,10 +1,10 @@
-//! Tombstone collection: removes tombstones that every primary replica holds and that are no longer
-//! needed, by driving `kvd_core::repair::reap`. Each replica treats an expired value as a
-//! tombstone, according to its own clock.
+//! Tombstone collection, which removes tombstones that every primary replica holds and that are no
+//! longer needed. This module performs the I/O for the logic in `kvd_core::repair::reap`. Each
+//! replica treats an expired value as a tombstone, according to its own clock.
 //!
-//! One primary replica of each key drives the collection. It scans its tombstones and queries all
-//! members about them in batches. Once every member has confirmed twice that nothing else remains
-//! of a key, it tells all primaries to remove the tombstone.
+//! For each key, one primary replica coordinates the collection. It scans its tombstones and
+//! queries all members about them in batches. After every member has confirmed twice that it holds
+//! no other data for the key, the coordinator instructs all primaries to remove the tombstone.
 
 mod retire;
 
@@ -37,19 +37,20 @@ use tokio::sync::Notify;
 /// is removed.
 pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
-/// Maximum number of tombstones in one query. With the longest keys, a query is 2 MiB.
+/// Maximum number of tombstones in one query. A full query is 2 MiB if every key has the maximum
+/// length.
 pub const BATCH_MAX: usize = 512;
 const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
-/// Approximate memory limit for tracking tombstones in their grace period. Further tombstones are
-/// handled once these are removed.
+/// Approximate memory limit for tracking tombstones during their grace period, in bytes. At the
+/// limit, additional tombstones are not tracked until the tracked ones have been collected.
 const GRACE_TRACKER_BYTES: usize = 32 * 1024 * 1024;
 
 /// Upper bound on the interval between collection passes. `PASS_INTERVAL_MIN` is the lower bound.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Timeout for a query, which the member answers from disk.
+/// Timeout for a tombstone status query. The queried member must read from disk to respond.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause between batches, to give client requests priority.
@@ -59,8 +60,8 @@ const BATCH_PAUSE: Duration = Duration::from_millis(20);
 pub struct TombstoneCollector {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
-    /// The grace period. `None` disables automatic collection; a pass requested by an operator then
-    /// uses the default.
+    /// The tombstone grace period, or `None` if automatic collection is disabled. In that case, a
+    /// manually requested pass uses the default grace period.
     grace_period: Option<Duration>,
     view: Mutex<GcView>,
     wakeup: Notify,
@@ -150,7 +151,7 @@ impl TombstoneCollector {
         Ok(GcReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// Starts a collection pass or reports its status on this node.
+    /// Reports the status of tombstone collection on this node, after starting a pass if requested.
     pub fn handle_local(&self, params: GcCall) -> GcView {
         if params.run {
             self.wakeup.notify_one();
@@ -164,8 +165,9 @@ impl TombstoneCollector {
 
     // === Queries from the driving replica ===
 
-    /// Reports this node's state for each tombstone in the query, after removing them if the query
-    /// asks for that.
+    /// Handles a tombstone status query from the replica that coordinates collection. If the query
+    /// has `remove` set, the tombstones are removed first. Returns this node's status for each
+    /// tombstone.
     pub async fn handle_query(&self, params: ReapCall) -> Result<ReapAnswer, Failure> {
         let node = &self.node;
         let cluster = node.cluster()?;
@@ -176,8 +178,8 @@ impl TombstoneCollector {
         }
         if params.tombstones.len() > BATCH_MAX {
             return Err(errors::invalid_argument(
-                "too many tombstones",
-                format!("at most {BATCH_MAX}"),
+                "too many tombstones in one collection query",
+                format!("the limit is {BATCH_MAX}"),
             ));
         }
         if params.horizons {
@@ -186,7 +188,7 @@ impl TombstoneCollector {
         let parse = |it: Tombstone| {
             let digest = it.digest[..].try_into().map(u128::from_be_bytes);
             let digest = digest.map_err(|_| {
-                errors::invalid_argument("invalid tombstone digest", "it must be 16 bytes long")
+                errors::invalid_argument("invalid tombstone digest", "expected 16 bytes")
             })?;
             Ok((key_from_peer(it.keyspace, it.key)?, Digest(digest)))
         };
@@ -233,7 +235,7 @@ impl TombstoneCollector {
     }
 }
 
-/// One pass over this node's tombstones.
+/// The state of one collection pass over this node's tombstones.
 struct CollectionPass<'a> {
     gc: &'a TombstoneCollector,
     node: &'a Arc<Node>,
@@ -241,13 +243,14 @@ struct CollectionPass<'a> {
     members: BTreeSet<Uid>,
     grace_period: Duration,
     grace_tracker: &'a mut GracePeriodTracker,
-    /// The number of tombstones that must be kept, by blocking node and reason.
+    /// The number of tombstones that cannot be collected yet, keyed by the blocking node and the
+    /// reason.
     blocked: BTreeMap<(Uid, &'static str), u64>,
     collected: u64,
     subject: CollectionTarget,
 }
 
-/// What the members are asked to agree on.
+/// The kind of data that a collection pass removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CollectionTarget {
     Tombstones,
@@ -302,8 +305,8 @@ impl CollectionPass<'_> {
         self.check_all_members_available()
     }
 
-    /// Collects the tombstones among `keys` that this node drives and whose grace period has
-    /// elapsed.
+    /// Collects the tombstones in `keys` whose grace period has elapsed. Keys whose collection is
+    /// coordinated by another node are skipped.
     async fn collect_batch(&mut self, keys: Vec<Key>) -> Result<(), String> {
         let candidates = self.candidates(keys).await.map_err(|failure| failure.what)?;
         if candidates.is_empty() {
@@ -315,8 +318,8 @@ impl CollectionPass<'_> {
         Ok(())
     }
 
-    /// Checks that the layout is settled and all members are reachable. Nothing can be collected
-    /// otherwise.
+    /// Checks that the layout is settled and that all members are reachable. Tombstone collection
+    /// requires both conditions.
     fn check_all_members_available(&self) -> Result<(), String> {
         if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
@@ -333,7 +336,8 @@ impl CollectionPass<'_> {
         }
     }
 
-    /// Returns the replicas of a key if this node drives its collection.
+    /// Returns the primary replicas of a key, or `None` if another node coordinates the key's
+    /// tombstone collection.
     fn replicas_if_driver(&self, key: &Key) -> Option<BTreeSet<Uid>> {
         let layout = &self.cluster.layout;
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
@@ -343,8 +347,8 @@ impl CollectionPass<'_> {
             .then_some(primaries)
     }
 
-    /// Reads the tombstones of the keys that this node drives. The other keys, typically two
-    /// thirds, are not read.
+    /// Loads the tombstones whose collection this node coordinates. All other keys, typically two
+    /// thirds of the batch, are skipped without a read.
     async fn candidates(&self, keys: Vec<Key>) -> Result<Vec<Candidate>, Failure> {
         let ours = keys.into_iter().filter_map(|key| {
             let primaries =
@@ -370,8 +374,8 @@ impl CollectionPass<'_> {
             .await
     }
 
-    /// Queries every member about the candidates. Returns those that all members have confirmed for
-    /// the whole grace period.
+    /// Queries every member about the candidate tombstones. Returns the candidates that have
+    /// remained collectable for the whole grace period.
     async fn confirm_candidates(&mut self, candidates: Vec<Candidate>) -> Vec<Candidate> {
         let responses = self.query_members(&candidates, false).await;
         let now_ms = self.node.started.elapsed().as_millis() as u64;
@@ -407,7 +411,7 @@ impl CollectionPass<'_> {
         confirmed
     }
 
-    /// Tells every primary replica to remove these tombstones.
+    /// Instructs every primary replica to remove the confirmed tombstones.
     async fn remove_tombstones(&mut self, confirmed: Vec<Candidate>) -> Result<(), String> {
         if confirmed.is_empty() {
             return Ok(());
@@ -429,8 +433,9 @@ impl CollectionPass<'_> {
         }
     }
 
-    /// Queries every member about the candidates, removing them first if `remove` is set. Members
-    /// that do not respond are left out of the result.
+    /// Queries every member for its status of each candidate tombstone. If `remove` is set, each
+    /// member removes the tombstones first. Members that do not respond are omitted from the
+    /// result.
     async fn query_members(
         &self,
         about: &[Candidate],

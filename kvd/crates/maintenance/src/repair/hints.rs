@@ -1,5 +1,5 @@
-//! Hinted handoff: delivers stored hints to their target nodes once they are reachable again, at a
-//! rate that they can sustain (Dynamo, SOSP'07, section 4.6).
+//! Hinted handoff (Dynamo, SOSP'07, section 4.6). Stored hints are delivered when their target node
+//! becomes reachable again. The delivery rate adapts to the target's load.
 
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -20,27 +20,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Interval between checks for whether a node with pending hints is reachable again.
+/// Interval at which the node checks whether the targets of pending hints are reachable again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of hints that are read from disk in one page or sent concurrently.
+/// The maximum delivery window, which is the number of hints that are sent concurrently. It is also
+/// the page size for reading hints from disk.
 const WINDOW_MAX: usize = 64;
 
 /// Initial number of hints sent concurrently.
 const WINDOW_START: usize = 8;
 
-/// A batch of hints that takes longer than this halves the window, because client writes compete
-/// for the same disk. The window is also halved if the target is busy with requests.
+/// The batch latency above which the hint delivery window is halved, because hints compete with
+/// client writes for the target's disk. The window is also halved if the target reports that it is
+/// busy.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// Timeout for delivering a hint. It allows for a full window of large values.
+/// Timeout for delivering a hint. It is long enough for a full window of concurrent hints with
+/// large values.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The hinted handoff service of a node.
 pub struct HintedHandoff {
     node: Arc<Node>,
     paused: AtomicBool,
-    /// The nodes that hints are currently being delivered to.
+    /// The target nodes for which a hint delivery is in progress.
     delivering_to: Mutex<BTreeSet<Uid>>,
     wakeup: Notify,
     /// The last error from handing off hints while this node is leaving the cluster.
@@ -128,7 +131,8 @@ impl HintedHandoff {
         record_delivery_event(node, cluster, target, delivered);
     }
 
-    /// Delivers the hints for a removed node to the current replicas of their keys.
+    /// Redirects the hints that are addressed to a removed node. Each hint is written to the
+    /// current replicas of its key.
     async fn redirect_to_replicas(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let mut handed = 0_u64;
@@ -159,9 +163,9 @@ impl HintedHandoff {
         }
     }
 
-    /// Hands off all hints before this node leaves the cluster. Hints for a target that is up are
-    /// delivered normally. The others are written to the key's other replicas, and one other node
-    /// takes over each hint.
+    /// Hands off all hints before this node leaves the cluster. If a hint's target is up, the hint
+    /// is left to normal delivery. Otherwise the write is sent to the key's other replicas, and the
+    /// hint is transferred to another node.
     pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
         *lock(&self.handoff_error) = None;
@@ -266,7 +270,7 @@ impl HintedHandoff {
 }
 
 /// Returns whether `target` has reported completing anti-entropy with every other replica since
-/// `at`. If so, it has the writes for which no hints were stored.
+/// `at`. If so, it has also received the writes for which no hint could be stored.
 fn is_in_sync_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
     let report = cluster.peers.get(&target).and_then(|peer| peer.stats());
     let Some((stats, reported_at_ms)) = report else { return false };
@@ -282,8 +286,8 @@ fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered:
     }
 }
 
-/// Delivers one hint and returns whether it succeeded. A hint that was updated in the meantime is
-/// kept.
+/// Delivers one hint and returns whether the delivery succeeded. The hint is then deleted, unless a
+/// newer write updated it during the delivery.
 async fn deliver_hint(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -308,8 +312,8 @@ async fn deliver_hint(
     matches!(dropped, Ok(Ok(())))
 }
 
-/// Reads a page of hints for `target`. Corrupt hints cannot be delivered and are dropped;
-/// anti-entropy repairs the writes that the target misses as a result.
+/// Reads a page of hints for `target`. Corrupt hints are dropped, because they cannot be delivered.
+/// Anti-entropy later repairs the writes that they contained.
 async fn read_page(
     node: &Arc<Node>,
     target: Uid,
@@ -334,9 +338,9 @@ async fn read_page(
     }
 }
 
-/// Drops all hints for `target`. The gap is recorded until `target` completes anti-entropy, so that
-/// it is not considered in sync and no node that holds its missing writes is considered safe to
-/// remove.
+/// Drops all hints for `target`, and records that `target` is missing writes until it completes
+/// anti-entropy. Until then, `target` is not considered in sync, and the nodes that hold the
+/// missing writes are not considered safe to remove.
 async fn drop_all(node: &Arc<Node>, target: Uid) {
     let totals = node.store.hint_totals();
     let keeps_some = totals.get(&target).is_some_and(|totals| totals.keys > 0);

@@ -1,5 +1,7 @@
-//! Expiry in linearizable keyspaces. An expired value is deleted by consensus and stays visible until then,
-//! so no wall clock decides who holds a lock. The delete is conditional on the lease that ran out.
+//! Lease expiry in linearizable keyspaces.
+//!
+//! An expired value remains visible until it is deleted through consensus, so lock ownership never
+//! depends on a wall clock. The delete succeeds only if the key still has the lease that expired.
 
 use super::merkle_tree::MerkleTree;
 use futures_util::stream::{self, StreamExt};
@@ -16,15 +18,17 @@ use std::time::Duration;
 /// Interval between checks for expired leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Delay between the attempts of successive replicas. The first replica of a key deletes an expired
-/// value, and each later one steps in after this delay if the value still exists.
+/// The delay between the replicas' attempts to delete an expired value. The key's first replica
+/// tries immediately. Each subsequent replica waits one more `REPLICA_STAGGER`, and tries only if
+/// the value still exists.
 const REPLICA_STAGGER: Duration = Duration::from_secs(1);
 
-/// Interval between scans for leases that this node is not tracking, because it was down or its
-/// lease table was full.
+/// Interval between scans of the store for untracked leases. A lease is untracked if this node was
+/// down when it was granted, or if the lease table was full.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum number of concurrent expiries, so that client requests are not starved.
+/// Maximum number of expired values that are deleted concurrently. The limit prevents expiry from
+/// starving client requests.
 const CONCURRENT_EXPIRIES_MAX: usize = 64;
 
 /// Maximum number of leases read per scan page.

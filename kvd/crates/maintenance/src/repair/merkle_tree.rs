@@ -1,6 +1,6 @@
-//! This node's side of anti-entropy: its Merkle hashes, which are exact as of a checkpoint, and the
-//! record digests in each leaf. Both require database reads, so they run on blocking threads with
-//! limited concurrency.
+//! Access to this node's Merkle hashes and record digests for anti-entropy. The hashes reflect the
+//! data as of the last checkpoint. Hashes and digests are both read from the database, so reads run
+//! on blocking threads with limited concurrency.
 
 use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
@@ -16,27 +16,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
 
-/// Checkpoints requested by anti-entropy may take at most one tenth of the time, because each one
-/// syncs every file.
+/// The ratio of the interval between anti-entropy checkpoints to the duration of one checkpoint. It
+/// limits checkpoints to 10% of elapsed time, because each checkpoint syncs every file.
 const CHECKPOINT_SHARE: u32 = 10;
 
-/// Minimum interval between requested checkpoints. `CHECKPOINT_PAUSE_MAX` caps the interval,
-/// however long a checkpoint takes.
+/// Minimum interval between the checkpoints that anti-entropy requests. `CHECKPOINT_PAUSE_MAX` is
+/// the maximum interval.
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CHECKPOINT_PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of concurrent tree reads, because client requests need the disk too. Further
-/// reads wait.
+/// Maximum number of concurrent Merkle tree reads. Additional reads are queued, which leaves disk
+/// bandwidth for client requests.
 const READS_MAX: usize = 4;
 
-/// Approximate maximum number of a leaf's digests held in memory at once.
+/// The approximate maximum number of record digests that are loaded from one Merkle leaf at a time.
 pub const DIGESTS_MAX: usize = 64 * 1024;
 
-/// Maximum number of digests listed individually. Above this, a peer that accepts runs receives one
-/// digest per run of records.
+/// Maximum number of record digests that a response lists individually. A larger response contains
+/// one digest per run of records, if the peer requested runs.
 const LISTED_MAX: usize = 4 * anti_entropy::RUN_RECORDS;
 
-/// Access to a node's Merkle tree, with shared limits on reads and checkpoints.
+/// A handle to a node's Merkle tree. It limits the concurrency of reads and the frequency of
+/// checkpoints.
 pub struct MerkleTree {
     store: Store,
     /// The start time and duration of the last checkpoint requested by anti-entropy.
@@ -50,8 +51,8 @@ impl MerkleTree {
         Arc::new(Self { store, checkpointed: Mutex::default(), reads: Semaphore::new(READS_MAX) })
     }
 
-    /// Waits until the hashes cover every write acknowledged before this call. Callers that arrive
-    /// during a checkpoint share the next one.
+    /// Waits until the Merkle hashes include every write that was acknowledged before this call.
+    /// Concurrent callers are coalesced into a single checkpoint.
     pub async fn refresh(&self) -> Result<(), Failure> {
         let called_at = clock::now();
         let mut last = self.checkpointed.lock().await;
@@ -78,7 +79,8 @@ impl MerkleTree {
         self.read(move |store| store.merkle_hashes(keyspace, &spans)).await
     }
 
-    /// Returns the record digests in a key range of a leaf, up to approximately `limit`.
+    /// Reads the digests of the records in a key range within a Merkle leaf. Stops after
+    /// approximately `limit` records.
     pub async fn digests(
         &self,
         keyspace: KeyspaceId,
@@ -126,7 +128,8 @@ impl MerkleTree {
         Ok(stored != merkle::span_hashes(&[span], [(leaf_index, leaf)]))
     }
 
-    /// Rebuilds leaves from their records, and returns how many were wrong.
+    /// Recomputes the hashes of the given Merkle leaves from their records. Returns the number of
+    /// leaves whose stored hash was incorrect.
     pub async fn rebuild(
         &self,
         keyspace: KeyspaceId,
@@ -135,7 +138,8 @@ impl MerkleTree {
         self.read(move |store| store.rebuild_leaves(keyspace, &leaf_indexes)).await
     }
 
-    /// Runs a read of the store on a blocking thread, with limited concurrency.
+    /// Runs `work` against the store on a blocking thread, subject to the limit on concurrent
+    /// reads.
     pub async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
@@ -159,7 +163,8 @@ impl MerkleTree {
         let spans = spans.filter(fit).ok_or_else(|| {
             errors::invalid_argument(
                 "invalid Merkle tree spans",
-                "there are too many, they are out of order, or they extend beyond the ring",
+                "the request has too many spans, or a span is out of order or extends beyond the \
+                 ring",
             )
         })?;
         if request.fresh {

@@ -1,5 +1,5 @@
-//! Reports the replicas of each partition and their lag, based on the hints that every member
-//! holds. Also determines which writes exist only on dead nodes.
+//! Reports the replicas of each partition and their replication lag, which is derived from the
+//! hints on all members. Also determines which writes exist only on dead nodes.
 
 use super::scheduler::RepairScheduler;
 use kvd_cluster::node::peer::Peer;
@@ -22,11 +22,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between pages while existing hints are counted by arc, which leaves the writer thread free
-/// for client writes.
+/// The pause between pages during the startup count of existing hints. It keeps the writer thread
+/// available for client writes.
 const COUNT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Counts the hints that were stored before this start, by arc. Runs in the background.
+/// Counts the hints that were stored before this process started, grouped by ring arc. Runs as a
+/// background task.
 pub async fn count_existing_hints(node: Arc<Node>) {
     // The loop ends when the store stops or closes.
     while let Ok(counted) = node.store.count_hints().await {
@@ -37,7 +38,8 @@ pub async fn count_existing_hints(node: Arc<Node>) {
     }
 }
 
-/// Reports the partitions of a keyspace, combining the data from all members.
+/// Handles a `GetPartitions` request by combining the reports of all members into the status of
+/// each partition in a keyspace.
 pub async fn handle_request(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     request: GetPartitionsRequest,
@@ -92,7 +94,8 @@ pub async fn handle_request(
     })
 }
 
-/// Returns this node's contribution to a partition report.
+/// Builds this node's part of a partition report, which contains its hint counts and anti-entropy
+/// results.
 pub fn local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
     let (totals, arcs) = node.store.hint_arcs();
     let kept = |(target, arcs): (Uid, BTreeMap<u16, HintStats>)| ArcsKept {
@@ -127,8 +130,8 @@ fn last_known_stats(node: &Node) -> Vec<LastWord> {
     away.filter_map(to_last_report).collect()
 }
 
-/// Returns the known gaps between the surviving nodes and the `dead` nodes, keyed by (survivor,
-/// dead node).
+/// Finds the writes that each surviving node is known to be missing from each `dead` node. The
+/// result is keyed by (surviving node, dead node).
 pub async fn gaps(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,

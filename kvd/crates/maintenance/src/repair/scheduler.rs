@@ -1,10 +1,10 @@
-//! Schedules anti-entropy. This node compares its data with every node that it shares partitions
-//! with and repairs the differences, so a replica receives missed writes even if the keys are never
-//! read.
+//! Schedules anti-entropy rounds. In a round, this node compares its data with a peer that shares
+//! partitions with it, and repairs the differences. A replica therefore receives missed writes even
+//! for keys that are never read.
 //!
-//! Rounds run one at a time: periodically, soon after a peer comes up, and on an operator's
-//! request. Both nodes of a pair run their own rounds. If both repair a key at the same time it is
-//! merged twice, which is harmless.
+//! Rounds run sequentially. They start periodically, soon after a peer comes up, and on an
+//! operator's request. Both nodes of a pair schedule their own rounds. If both repair a key
+//! concurrently, it is merged twice, which is harmless.
 
 use super::anti_entropy::AntiEntropyRound;
 use super::merkle_tree::MerkleTree;
@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 /// Interval between checks for whether a round is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Delay before the next round after one that was aborted or left differences.
+/// Delay before retrying an anti-entropy round that was aborted or that failed to repair some keys.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The anti-entropy scheduler of a node.
@@ -48,29 +48,32 @@ struct PeerRepairState {
     view: PairView,
     /// Whether an operator has requested a round.
     is_requested: bool,
-    /// The peer's connection time as of the last round, used to detect that it has reconnected.
+    /// The time at which the peer's connection was established, as recorded by the last round. A
+    /// different value means that the peer has reconnected.
     peer_up_since_ms: u64,
     /// When the next automatic round is due. `None` means immediately.
     due: Option<Instant>,
     /// The start time of the last round.
     started_at: Option<Instant>,
-    /// The start time and layout of the last round that left no differences.
+    /// The start time and layout of the last clean round, which is a round that ended with no
+    /// divergent keys.
     last_clean_round: Option<(Instant, LayoutId)>,
-    /// The number of keys that still differed after the last round.
+    /// The number of keys that the last round failed to repair.
     unrepaired: u64,
     /// The end time of the last round.
     ended_at: Option<Instant>,
 }
 
 impl PeerRepairState {
-    /// Returns whether the last clean round started after `at` and used `layout`, so that it
-    /// covered every keyspace.
+    /// Returns whether an anti-entropy round that started after `at` found the peer in sync. The
+    /// round must have used `layout`, which ensures that it covered every current keyspace.
     fn has_matched(&self, at: Instant, layout: LayoutId) -> bool {
         self.last_clean_round.is_some_and(|(matched, under)| matched > at && under == layout)
     }
 
-    /// Returns whether to start a round with a peer that has been up since `up_since_ms`. A node
-    /// that lost data runs rounds even if automatic repair is disabled.
+    /// Returns whether an anti-entropy round with this peer is due. `up_since_ms` is the time at
+    /// which the peer connected. A node that has lost data runs rounds even if automatic repair is
+    /// disabled.
     fn is_due(
         &self,
         interval: Option<Duration>,
@@ -138,7 +141,7 @@ impl RepairScheduler {
         }
     }
 
-    /// Runs one round with a peer and records its result.
+    /// Runs one anti-entropy round with a peer and records its result.
     async fn run_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
         let node = &self.node;
         let began = clock::now();
@@ -161,7 +164,7 @@ impl RepairScheduler {
         let error = match outcome {
             Err(why) => why,
             Ok(()) if round.unrepaired > 0 => {
-                format!("{} keys still differ: {}", round.unrepaired, round.why)
+                format!("failed to repair {} divergent keys: {}", round.unrepaired, round.why)
             }
             Ok(()) => String::new(),
         };
@@ -229,7 +232,8 @@ impl RepairScheduler {
         Ok(RepairReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// Starts anti-entropy or reports its status on this node.
+    /// Reports the status of anti-entropy on this node, after scheduling a round with every peer if
+    /// requested.
     pub fn handle_local(&self, params: RepairCall) -> RepairView {
         let node = &self.node;
         let Ok(cluster) = node.cluster() else { return RepairView::default() };
@@ -254,8 +258,8 @@ impl RepairScheduler {
         RepairView { node: node.name(), pairs, error: String::new() }
     }
 
-    /// Returns the peers with which a round that started after `at` under `layout` left no
-    /// differences.
+    /// Returns the peers that were found to be in sync by a round that started after `at` and used
+    /// `layout`.
     fn matched_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
         let pairs = lock(&self.pairs);
         let matched = pairs.iter().filter(|(_, pair)| pair.has_matched(at, layout));
@@ -305,8 +309,9 @@ impl RepairScheduler {
     }
 }
 
-/// Makes this node count toward read quorums again if it is in sync. `matched` holds the peers that
-/// it has completed anti-entropy with since it was excluded at `withdrawn`.
+/// Makes this node count toward read quorums again if it has caught up after data loss.
+/// `revoked_at` is the time at which it was excluded, and `matched` lists the peers with which it
+/// has completed anti-entropy since then.
 async fn restore_read_eligibility(
     node: &Arc<Node>,
     cluster: &Cluster,

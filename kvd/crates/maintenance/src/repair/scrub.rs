@@ -1,7 +1,9 @@
-//! Scrubbing: verifies the checksum of every record on this node and repairs corrupt records from
-//! the other replicas. It runs on request and periodically, because corruption in a copy that is
-//! never read would otherwise go unnoticed until that copy is the last one. Token ranges are also
-//! scrubbed before another node drops its copy of them.
+//! Scrubbing, which verifies the checksum of every record on this node and repairs corrupt records
+//! from the other replicas.
+//!
+//! A scrub runs periodically and on request. Without it, corruption in a record that is never read
+//! could go unnoticed until no intact replica remains. A token range is also scrubbed before
+//! another node drops its copy of that range.
 
 use super::merkle_tree::MerkleTree;
 use bytes::{Buf, Bytes};
@@ -24,8 +26,8 @@ use tokio::sync::Notify;
 /// The node metadata key under which the scrub schedule is persisted.
 const SCHEDULE_KEY: &str = "scrub_cycle";
 
-/// Maximum interval between checks for whether a scrub is due, because the wall clock may have been
-/// changed.
+/// Maximum interval between checks of the scrub schedule. Periodic checks are needed because the
+/// wall clock can be adjusted.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The schedule and rate limit for scrubbing.
@@ -33,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(600);
 pub struct ScrubConfig {
     /// The interval between automatic scrubs, or `None` if they are disabled.
     pub interval: Option<Duration>,
-    /// Maximum bytes verified per second, so that client requests have priority.
+    /// The scrub rate limit, in bytes per second. It leaves disk bandwidth for client requests.
     pub bytes_per_second: u64,
 }
 
@@ -44,17 +46,18 @@ pub struct Scrubber {
     view: Mutex<ScrubView>,
     wakeup: Notify,
     config: ScrubConfig,
-    /// Held while a page is read and throttled, so that all verification shares one rate limit.
+    /// A lock that is held during each page read and the rate-limiting sleep after it, so that all
+    /// verification shares one rate limit.
     rate_lock: tokio::sync::Mutex<()>,
 }
 
 /// The persisted scrub schedule. Times are in Unix milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct ScrubSchedule {
-    /// When the last full scrub completed, or 0 if none has.
+    /// The completion time of the last full scrub, or 0 if no scrub has completed.
     full_at_ms: u64,
-    /// The start of the interval until the next scrub: the end of the last scrub, or the node's
-    /// first start.
+    /// The time from which the next scrub is scheduled. It is the end of the last scrub, or the
+    /// node's first start if no scrub has run.
     counted_from_ms: u64,
 }
 
@@ -77,8 +80,8 @@ impl ScrubSchedule {
         let _ = store.put_node_metadata(SCHEDULE_KEY, bytes).await; // if this fails, the next scrub merely runs sooner
     }
 
-    /// Returns when the next scrub is due. Setting the clock back does not postpone it by more than
-    /// one interval.
+    /// Returns the time at which the next scrub is due. Setting the clock back cannot postpone the
+    /// scrub by more than one interval.
     fn due_at_ms(self, interval: Option<Duration>, now_ms: u64) -> Option<u64> {
         let interval = interval?.as_millis() as u64;
         Some(self.counted_from_ms.min(now_ms).saturating_add(interval))
@@ -177,9 +180,11 @@ impl Scrubber {
         }
     }
 
-    /// Verifies the records in a span of the ring and repairs corrupt ones, until the deadline
-    /// `until`. Returns the part of the span that remains. From then on, anti-entropy sees an
-    /// unrepairable record as different from every intact copy.
+    /// Verifies the records in a span of the ring and repairs corrupt ones. Stops at the deadline
+    /// `until`, and returns the part of the span that has not been verified yet.
+    ///
+    /// A record that cannot be repaired is marked, so that anti-entropy treats it as divergent from
+    /// every intact copy.
     pub async fn verify_span(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
         let (first, last) = span.tokens();
         let mut from = first.to_bytes().to_vec();
@@ -202,8 +207,8 @@ impl Scrubber {
         }
     }
 
-    /// Verifies one page of records starting at a stored key, and repairs the corrupt ones. Returns
-    /// the page and the number of repaired records.
+    /// Verifies one page of records, starting at the storage key `from`, and repairs the corrupt
+    /// ones. Returns the page and the number of repaired records.
     async fn verify_page(
         &self,
         from: Vec<u8>,
@@ -259,7 +264,7 @@ impl Scrubber {
         Ok(ScrubReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// Starts a scrub or reports its progress on this node.
+    /// Reports the scrub progress on this node, after starting a scrub if requested.
     pub fn handle_local(&self, params: ScrubCall) -> ScrubView {
         if params.start {
             self.start();

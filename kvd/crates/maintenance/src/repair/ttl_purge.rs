@@ -1,4 +1,5 @@
-//! Removes expired records in keyspaces with a maximum TTL, without the agreement of all members. Drives
+//! Removes expired records from keyspaces that have a maximum TTL. Unlike tombstone collection,
+//! this does not require confirmation from all members. The decision logic is in
 //! `kvd_core::repair::reap`.
 
 use super::merkle_tree::MerkleTree;
@@ -21,34 +22,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between rounds.
+/// The interval between TTL purge rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval after a round that had to keep records, unless more records become due earlier.
+/// The delay before retrying when a purge round could not remove some expired records. The next
+/// round starts earlier if more records become eligible.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of keys that are removed together.
+/// Maximum number of expired keys that are processed in one batch.
 const KEYS_MAX: usize = 2048;
 
-/// The number of keys in one call to another replica.
+/// Maximum number of keys in one expiry report request to another replica.
 pub(super) const CALL_KEYS_MAX: usize = 512;
 
-/// Timeout for a replica's report. A replica that exceeds it is not queried again in the same
+/// Timeout for a replica's expiry report. A replica that times out is not queried again in the same
 /// round.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The condition for removing the records of one keyspace.
+/// The conditions under which expired records may be purged from one keyspace.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct PurgeRule {
     ttl_max_ms: u64,
     replicas: u8,
-    /// The cutoff time in Unix milliseconds. Records that expired later are not considered.
+    /// The expiry cutoff, in Unix milliseconds. Only records that expired at or before the cutoff
+    /// can be purged.
     through_ms: u64,
-    /// Whether a touch can extend a version on some replicas only.
+    /// Whether expiry reports from the other replicas are required. They are required if a touch
+    /// may have extended a record's TTL on only some replicas.
     needs_reports: bool,
 }
 
-/// A record that is old enough to remove, according to this replica.
+/// An expired record that is eligible for removal according to the local copy.
 struct Candidate {
     key: Key,
     digest: Digest,
@@ -56,15 +60,16 @@ struct Candidate {
     reports: Vec<ExpiryReport>,
 }
 
-/// One pass over the expiry index.
+/// The state of one purge round, which scans the expiry index once.
 struct PurgeRound<'a> {
     node: &'a Node,
     tree: &'a MerkleTree,
     cluster: &'a Cluster,
     rules: &'a BTreeMap<KeyspaceId, PurgeRule>,
-    /// The current time, taken before any replica is queried.
+    /// The start time of the round, in Unix milliseconds. It is read before any replica is queried.
     now_ms: u64,
-    /// The members that can be queried for reports.
+    /// The members that have not failed to respond in this round, and can therefore be asked for
+    /// expiry reports.
     responsive: BTreeSet<Uid>,
     has_kept_records: bool,
 }
@@ -102,7 +107,8 @@ pub async fn run(node: Arc<Node>, tree: Arc<MerkleTree>) {
     }
 }
 
-/// Reports the horizons of this node's records to another replica, which has the layout of `cluster`.
+/// Handles another replica's request for the expiry horizon of each of the given keys. Fails if the
+/// layout changes while the records are read.
 pub(super) async fn report_horizons(
     node: &Node,
     tree: &MerkleTree,
@@ -188,10 +194,11 @@ impl PurgeRound<'_> {
         }
     }
 
-    /// Selects the records in a page of the expiry index that may be removed. The index is as old
-    /// as the last checkpoint, and removing a newer write would resurrect the value that it
-    /// replaced. The decision is therefore based on the current record, and its digest guards the
-    /// removal.
+    /// Selects the removable records from one page of the expiry index.
+    ///
+    /// The index reflects only the last checkpoint, so a key may have been overwritten since.
+    /// Removing the newer write would resurrect the value that it replaced. This function therefore
+    /// checks the current record, and the removal is conditional on that record's digest.
     async fn candidates(&mut self, page: Vec<(u64, Key)>) -> Result<Vec<Candidate>, Failure> {
         let due = page.into_iter().filter_map(|(ends_ms, key)| {
             let rule = *self.rules.get(&key.keyspace())?;
@@ -222,7 +229,8 @@ impl PurgeRound<'_> {
         Ok(candidates)
     }
 
-    /// Adds the reports of each key's other replicas.
+    /// Requests expiry reports from the other replicas of each candidate key, and attaches them to
+    /// the candidates.
     async fn collect_reports(&mut self, candidates: &mut [Candidate]) {
         let mut indexes_by_peer: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
         for (index, it) in candidates.iter_mut().enumerate().filter(|(_, it)| it.rule.needs_reports)
@@ -274,8 +282,8 @@ async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> 
     }
 }
 
-/// Returns whether this node's clock is within half of `margin` of a majority of the members'
-/// clocks.
+/// Returns whether a majority of members, including this node, have clocks within `margin / 2` of
+/// this node's clock.
 fn clocks_agree(cluster: &Cluster, margin: Duration) -> bool {
     let differs = cluster.peers.values().map(|peer| peer.clock_skew());
     let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();

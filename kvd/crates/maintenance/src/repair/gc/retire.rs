@@ -1,5 +1,5 @@
-//! Drives actor retirement. It needs the same agreement as removing a tombstone, so it shares the
-//! tombstone collection pass.
+//! Retires old actors from version vectors. Retirement requires the same confirmation from all
+//! members as tombstone collection, so it runs in the same pass.
 
 use super::{BATCH_MAX, Candidate, CollectionPass, QUERY_TIMEOUT};
 use kvd_cluster::replica::write_to_replicas;
@@ -11,8 +11,8 @@ use kvd_runtime::clock;
 use kvd_storage::{Store, StoreError};
 use proto::v1::{Level, ReapSay};
 
-/// Returns this node's status for the retirement with this digest. The caller has checked that it
-/// holds no hint for the key.
+/// Returns this node's status for the pending actor retirement that `digest` identifies. The caller
+/// must already have checked that this node holds no hint for the key.
 pub(super) fn retirement_status(
     store: &Store,
     key: &Key,
@@ -30,7 +30,7 @@ pub(super) fn retirement_status(
 }
 
 impl CollectionPass<'_> {
-    /// Advances the retirement of every candidate key that this node drives.
+    /// Advances actor retirement for every candidate key whose collection this node coordinates.
     pub(super) async fn retire_actors(&mut self) -> Result<(), String> {
         if !self.node.has_feature(Feature::ObjectMetadata) {
             return Ok(());
@@ -60,7 +60,8 @@ impl CollectionPass<'_> {
         Ok(())
     }
 
-    /// Marks a key's old actors unless they are marked already, and returns what the members must confirm.
+    /// Marks a key's old actors for retirement, unless they are already marked. Returns the
+    /// retirement candidate that all members must confirm.
     async fn mark(&self, key: &Key) -> Option<Candidate> {
         let primaries = self.replicas_if_driver(key)?;
         self.node.admission.yield_to_requests().await;
@@ -72,7 +73,8 @@ impl CollectionPass<'_> {
         Some(Candidate { key: key.clone(), digest: Digest(copy.retirement_digest()?), primaries })
     }
 
-    /// Applies a step to this node's copy and sends the result to the other replicas.
+    /// Applies the next actor retirement step to the local copy of a key, and replicates the
+    /// result.
     async fn advance(&self, key: &Key, confirmed: Option<Digest>) -> Option<Object> {
         self.node.store.retire(key.clone(), confirmed).await.ok()?.ok()?;
         let copy = self.own_copy(key).await?;
