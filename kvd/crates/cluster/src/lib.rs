@@ -1,5 +1,6 @@
-//! A node as a member of a cluster. This crate carries out the core's decisions over the network and the
-//! store. Each module depends only on those listed before it.
+//! Cluster membership, peer connections and replica operations. This crate performs the network and
+//! storage I/O for the decisions made by `kvd_core`. Each module depends only on the modules listed
+//! before it.
 //!
 //! | Module | Contents |
 //! |---|---|

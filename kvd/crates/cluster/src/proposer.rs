@@ -35,7 +35,8 @@ use std::time::{Duration, Instant};
 /// Maximum backoff before retrying a round that another proposer preempted.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// Maximum size of a decided value that is cached for the key's next request.
+/// Maximum encoded size of a decided value that is cached so that the key's next proposal can skip
+/// the prepare phase.
 const CACHED_BYTES_MAX: usize = 4 * 1024;
 
 /// The result of a successful Paxos round.
@@ -53,14 +54,15 @@ pub struct Decision {
 pub enum QuorumRequirement {
     /// A majority of the key's replicas.
     Majority,
-    /// At least this many replicas, which is more than a majority.
+    /// At least the given number of replicas, which must be greater than a majority.
     AtLeast(u8),
-    /// All replicas that respond, so that the round also repairs any that are behind.
+    /// Every replica that responds. The round then also repairs any stale replicas.
     All,
 }
 
 impl QuorumRequirement {
-    /// Returns the quorum size, if the request raises it above a majority.
+    /// Returns the explicit quorum size, or `None` unless the request requires more than a
+    /// majority.
     pub fn quorum(self) -> Option<u8> {
         match self {
             Self::AtLeast(replicas) => Some(replicas),
@@ -153,7 +155,7 @@ pub async fn lock_key<'a>(
     guard.map_err(|_| errors::overloaded("too many requests are queued for this key"))
 }
 
-/// Determines a key's decided state and returns it to a peer that found the replicas divergent.
+/// Determines a key's decided state on behalf of a peer whose read found divergent replicas.
 pub async fn resolve_for_peer(
     node: &Arc<Node>,
     ask: DecideCall,
@@ -188,7 +190,8 @@ pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Res
         .map(drop)
 }
 
-/// Deletes an expired value, if it still has the lease that the version `origin` started.
+/// Deletes an expired value, provided that the key still holds the lease that was started by the
+/// write `origin`.
 ///
 /// # Errors
 /// Returns an error if the round did not complete, in which case the value may or may not have been
@@ -224,7 +227,8 @@ struct Attempt<'a> {
     known: &'a KnownLayouts,
     parties: &'a ReplicaSets,
     ballot: Ballot,
-    /// The ballot that replicas promise for the next round when they accept this one.
+    /// The ballot for the next round, which each replica promises when it accepts this round's
+    /// proposal.
     next: Ballot,
     /// See [`Proposer::collected`].
     collected: u64,
@@ -239,8 +243,9 @@ struct Attempt<'a> {
 type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
 
 impl Attempt<'_> {
-    /// Runs the round and returns the decision, if it reached one. Sets `sent` before it proposes a new
-    /// value, because another proposer may complete that proposal even if this round fails.
+    /// Runs the Paxos round and returns the decision, or `None` if the round failed. `sent` is set
+    /// before a new value is proposed, because another proposer may complete the proposal even if
+    /// this round fails.
     async fn run(
         &mut self,
         change: &Change,
@@ -302,8 +307,9 @@ impl Attempt<'_> {
         self.parties.primaries.iter().copied().filter(|uid| !these.contains(uid)).collect()
     }
 
-    /// Sends the decision in the background to the replicas that did not take part, so that later
-    /// gets find all replicas in agreement. Unreachable replicas are left to anti-entropy.
+    /// Sends the decision in the background to the replicas that did not take part in the round, so
+    /// that later gets find all replicas in agreement. Unreachable replicas are repaired later by
+    /// anti-entropy.
     fn propagate_decision(&self, decided: &Decision) {
         let is_up = |uid: &Uid| {
             *uid == self.node.uid || self.cluster.peers.get(uid).is_some_and(|it| it.is_usable())
@@ -332,8 +338,9 @@ impl Attempt<'_> {
         });
     }
 
-    /// Returns how many replicas receive the prepare initially. This is only a quorum, because each
-    /// promise costs a disk write, except during a layout transition, when it is all of them.
+    /// Returns the number of replicas that initially receive the prepare request. Normally this is
+    /// just a quorum, because each promise costs a disk write. During a layout transition, it is
+    /// all replicas.
     fn initial_prepare_count(&self, targets: &[Uid]) -> usize {
         match &self.parties.write[..] {
             [set] => usize::from(set.needed).min(targets.len()),
@@ -394,7 +401,8 @@ impl Attempt<'_> {
         progress == RoundStatus::QuorumReached
     }
 
-    /// Returns the state that lets the key's next request skip the prepare phase.
+    /// Returns the state to cache so that the key's next proposal can skip the prepare phase, or
+    /// `None` if the decision cannot be cached.
     fn cacheable_decision(&self, decided: &Decision) -> Option<LastDecision> {
         let takers = self.round.acceptors();
         let is_short = decided.register.object().encoded_len() <= CACHED_BYTES_MAX;

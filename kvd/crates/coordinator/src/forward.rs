@@ -11,7 +11,7 @@ use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
 use std::time::{Duration, Instant};
 
-/// Tracks the attempts to forward one write.
+/// The state of the attempts to forward one write.
 pub(crate) struct Forwarder {
     attempts: Attempts,
     /// One message for each abandoned attempt.
@@ -26,7 +26,8 @@ impl Forwarder {
         Self { attempts: Attempts::new(policy), errors: Vec::new() }
     }
 
-    /// Sends the write to one replica after another, for as long as the policy allows.
+    /// Forwards the write to each replica in turn, until one returns a final result or the retry
+    /// policy is exhausted.
     pub(crate) async fn send(
         &mut self,
         cluster: &Cluster,
@@ -84,12 +85,14 @@ impl Forwarder {
         puts.iter().map(receive).collect()
     }
 
-    /// Returns whether an abandoned attempt may still be applied.
+    /// Returns whether an earlier, abandoned attempt may still be applied by the replica that
+    /// received it.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.attempts.is_in_doubt()
     }
 
-    /// Sets the outcome of a later failure to `unknown` if an abandoned attempt may still be applied.
+    /// Marks the outcome of `failure` as unknown if an earlier, abandoned attempt may still be
+    /// applied.
     pub(crate) fn qualify(&self, failure: Failure) -> Failure {
         if self.is_in_doubt() { errors::mark_outcome_unknown(failure) } else { failure }
     }

@@ -35,7 +35,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Delay before a get is retried when the layout has not changed.
+/// Delay before a get is retried while it waits for a layout exchange or for a new member to
+/// connect.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns all live values of a key. `started` is the time at which the request arrived.
@@ -99,9 +100,9 @@ async fn execute_get(
     reply
 }
 
-/// Reads the context for a write that replaces a key's current values. A sloppy write replaces
-/// whatever is reachable. Returns `None` if no value was found but too few replicas responded to
-/// prove that the key is absent.
+/// Reads the causal context for a write that replaces a key's current values. In sloppy mode, the
+/// context covers whichever replicas responded. Returns `None` if no value was found and the read
+/// quorum was not met, so that it is unknown whether the key exists.
 pub(super) async fn read_context(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -117,9 +118,9 @@ pub(super) async fn read_context(
     Ok((is_met || !context.is_empty()).then_some(context))
 }
 
-/// Reads a key for the coordinator of a write. Unless `is_required` is set, it returns the merge of
-/// whichever replicas responded. With `durable_on`, it is a strict read that first repairs that
-/// many replicas.
+/// Reads a key on behalf of a write's coordinator. If `is_required` is false, the read succeeds
+/// even without a quorum and returns the merge of the responses received. If `durable_on` is set,
+/// the read is strict and first repairs the key on that many replicas.
 pub(super) async fn read_before_write(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -178,7 +179,7 @@ pub(super) async fn read_merged(
     Ok(merged)
 }
 
-/// Reads the replicas of a key. Returns the read's state, and whether it reached R.
+/// Reads the replicas of a key. Returns the final attempt, and whether it reached the read quorum.
 async fn read_replicas(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -213,7 +214,7 @@ async fn read_replicas_with(
     }
 }
 
-/// The outcome of one attempt of a get.
+/// The outcome of one attempt to execute a get.
 enum AttemptOutcome {
     Met,
     Unmet,
@@ -231,13 +232,13 @@ struct GetAttempt {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     key: Key,
-    /// The layout whose replicas are read.
+    /// The layout that determines which replicas are read.
     under: LayoutId,
     /// The layouts that this attempt is based on.
     known: KnownLayouts,
     primaries: Vec<Uid>,
     quorum: Quorum,
-    /// The write quorum of the replicas that are read.
+    /// The write quorum of the replica set that is being read.
     w: u8,
     /// The number of replicas that must store the merged object before a strict get returns.
     repair_first: Option<u8>,
@@ -305,7 +306,7 @@ impl GetAttempt {
         })
     }
 
-    /// Runs the attempt until it reaches its quorum or can no longer do so.
+    /// Runs the attempt until the read quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let steps = std::mem::take(&mut self.initial_steps);
         let mut end = self.execute(steps);
@@ -348,23 +349,24 @@ impl GetAttempt {
         }
     }
 
-    /// Returns whether to wait for a newly added member that is still connecting, which requires
-    /// enough remaining time to report a failure.
+    /// Returns whether the get should wait and retry. This is the case if a newly added member is
+    /// still connecting and more than half of the timeout remains.
     fn may_wait(&self) -> bool {
         let left = self.deadline.saturating_duration_since(clock::now());
         left > self.started.elapsed() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
-    /// Returns whether the result of a strict get is stored on every replica set that this node now
-    /// knows of.
+    /// Returns whether the attempt covered every replica set in this node's current layouts. This
+    /// is always true for a get that is not strict.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         self.repair_first.is_none()
             || now.is_ok_and(|now| now.covers(&self.key, &self.known) == Coverage::Known)
     }
 
-    /// Continues in the background after the response, to repair replicas whose late responses show
-    /// that they are stale and to finish in-flight repairs.
+    /// Finishes the read in the background after the client has received its response. This
+    /// completes in-flight read repairs, and repairs any replica whose late response shows that it
+    /// is stale.
     fn finish_in_background(mut self: Box<Self>) {
         if self.read.is_finished() {
             return;
@@ -384,7 +386,8 @@ impl GetAttempt {
         });
     }
 
-    /// Processes a response, and any metadata-only responses that were waiting for its values.
+    /// Processes a replica's response. Also completes any metadata-only responses whose values have
+    /// now arrived.
     fn process_event(&mut self, event: ReplicaEvent) -> Vec<ReadStep> {
         let mut steps = self.apply_event(event);
         for (OutlineResponse { from, is_eligible: votes, latency_us: took_us, .. }, object) in
@@ -450,7 +453,8 @@ impl GetAttempt {
         }
     }
 
-    /// Executes the steps, and returns the one that ends the attempt, if any.
+    /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
+    /// there is one.
     fn execute(&mut self, steps: Vec<ReadStep>) -> Option<ReadStep> {
         let mut encoded = None;
         let mut end = None;
@@ -628,7 +632,8 @@ fn describe_exclusion(why: IneligibleReason) -> &'static str {
     match why {
         IneligibleReason::Unrecoverable => "has a corrupt copy, and no other node has the key",
         IneligibleReason::Corrupt => {
-            "has a corrupt copy, and too few other replicas responded to repair it"
+            "has a corrupt copy that could not be repaired because too few other replicas \
+             responded"
         }
         IneligibleReason::LostData => {
             "is excluded from read quorums: it lost data and is not yet in sync"

@@ -1,4 +1,5 @@
-//! The read that a coordinator makes before a write whose result depends on the other replicas.
+//! Read-before-write: the read that a coordinator performs when the result of a write depends on
+//! the state of the other replicas.
 
 use super::get;
 use super::write::ValidatedWrite;
@@ -13,11 +14,12 @@ use proto::v1::GetRequest;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time that a put or delete waits for an optional read.
+/// Maximum time that a put or delete waits for a best-effort read-before-write.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ValidatedWrite {
-    /// Reads the context of the key's current values, within half of the remaining time.
+    /// Reads the causal context of the key's current values, using at most half of the remaining
+    /// time.
     pub(super) async fn read_current_context(
         &self,
         node: &Arc<Node>,
@@ -33,7 +35,8 @@ impl ValidatedWrite {
         shown.map_err(errors::preread_failed)
     }
 
-    /// Reads the key at R. A touch fails if that is impossible, and so does an add in a strict keyspace.
+    /// Reads the key from a read quorum before the write. If the quorum is not met, a touch fails,
+    /// and so does an increment in strict mode. Other writes proceed.
     pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {
             WriteAction::Write => false,
@@ -46,7 +49,8 @@ impl ValidatedWrite {
         self.read(node, (r, majority), is_required).await
     }
 
-    /// Reads every reachable replica, to learn whether values that have expired here were extended.
+    /// Reads the key from every reachable replica, to determine whether the TTL of a locally
+    /// expired value was extended elsewhere.
     pub(super) async fn read_reachable(
         &mut self,
         node: &Arc<Node>,
@@ -58,8 +62,9 @@ impl ValidatedWrite {
         self.read(node, (Some(r), None), false).await
     }
 
-    /// Reads the key and stores the result in the write's intent. With `durable_on`, only replicas
-    /// count, and that many must hold the result before it is returned.
+    /// Reads the key and stores the result in the write's intent. If `durable_on` is set, fallbacks
+    /// do not count toward the quorum, and the result must first be persisted on that many
+    /// replicas.
     async fn read(
         &mut self,
         node: &Arc<Node>,

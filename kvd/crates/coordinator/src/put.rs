@@ -1,7 +1,7 @@
-//! The entry points for single writes, and the choice of their coordinator.
+//! Entry points for single-key writes, and coordinator selection.
 //!
-//! A replica coordinates a write, because only a replica has an actor to version it with. Any other node
-//! forwards the write.
+//! A write is coordinated by one of the key's replicas, because only a replica has an actor with
+//! which to version the write. Other nodes forward the write to a replica.
 
 use super::forward::Forwarder;
 use super::replication::{self, WritePlan};
@@ -28,7 +28,8 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The maximum number of reads for a write without a context, if their results keep becoming stale.
+/// The maximum number of attempts for a write without a client-supplied context. The write is
+/// retried whenever the context that it read has become stale.
 const READS_MAX: u32 = 4;
 
 /// Stores a value. `started` is the time at which the request arrived.
@@ -42,7 +43,7 @@ pub async fn put(
     record_result(node, result, started)
 }
 
-/// Stores a tombstone.
+/// Deletes a key by writing a tombstone.
 pub async fn delete(
     node: &Arc<Node>,
     request: DeleteRequest,
@@ -89,9 +90,9 @@ pub async fn touch(
     record_result(node, result, started)
 }
 
-/// Performs a touch as a put of the same value, for clusters with members that do not support
-/// object metadata. In a last-write-wins keyspace its rank is just above that of the value, so that
-/// a concurrent put wins.
+/// Implements a touch by rewriting the current value, for clusters in which some members do not
+/// support object metadata. In a last-write-wins keyspace, the rewrite is ranked immediately above
+/// the original value, so that any concurrent put wins.
 async fn touch_by_rewriting(
     node: &Arc<Node>,
     request: TouchRequest,
@@ -120,7 +121,8 @@ async fn touch_by_rewriting(
     })
 }
 
-/// Coordinates a write that another node forwarded. The forwarding node counts it in its metrics.
+/// Coordinates a write that another node forwarded. The write is counted in the metrics of the
+/// forwarding node, not of this node.
 pub async fn coordinate(node: &Arc<Node>, call: CoordinateCall) -> Result<WriteReply, Failure> {
     let admitted = node.admission.admit()?;
     let (request, precedence) = ClientWrite::from_call(call)?;
@@ -140,8 +142,8 @@ pub(crate) fn record_result(
     result
 }
 
-/// Executes one write. `may_forward` is false for a write that was forwarded to this node, because it
-/// would loop between two nodes that disagree about its replicas.
+/// Executes one write. `may_forward` is false for a write that was forwarded to this node. This
+/// prevents a forwarding loop between two nodes that disagree about the key's replicas.
 pub(crate) async fn write(
     node: &Arc<Node>,
     mut request: ClientWrite,
@@ -183,10 +185,11 @@ pub(crate) async fn write(
     finish(node, &request, result, may_forward, started).await
 }
 
-/// Turns the coordinator's result into the result for the caller.
+/// Finalizes the result of a write, retrying the write once if it was outranked.
 ///
-/// In a last-write-wins keyspace, a node whose clock is ahead may have stored an earlier write with a higher
-/// rank. The node that received the client's request then repeats the write once, above that rank.
+/// In a last-write-wins keyspace, a node whose clock is ahead may have stored an earlier write with
+/// a higher rank. In that case, the node that received the client's request repeats the write with
+/// a rank above the stored one.
 pub(crate) async fn finish(
     node: &Arc<Node>,
     request: &ClientWrite,

@@ -1,8 +1,9 @@
-//! Replication of writes that this node has applied: acknowledgements, fallbacks, hints, deadlines and
-//! layout changes. It drives the [`Write`] state machine.
+//! Replicates writes that this node has applied locally. This module drives the [`Write`] state
+//! machine, and handles acknowledgements, fallbacks, hints, deadlines and layout changes.
 //!
-//! A [`Replication`] handles one write, or a group of batched puts that have the same replicas. A group
-//! that does not reach its quorum at the first attempt is split into single writes.
+//! A [`Replication`] handles either one write or a group of batched puts that have the same
+//! replicas. If a group does not reach its quorum on the first attempt, it is split into single
+//! writes.
 
 use super::write::ValidatedWrite;
 use super::{mark_timed_out, wire_dot};
@@ -32,26 +33,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The interval between checks for a connection to a new member.
+/// The polling interval while waiting for a new member to connect.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The delay before a restart if the layout exchange brought no change.
+/// The delay before replication restarts, if a layout exchange did not change the layout.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The maximum number of hints that a group stores concurrently.
+/// The maximum number of hints that are stored concurrently for one group of puts.
 const CONCURRENT_HINTS_MAX: usize = 64;
 
-/// A future that completes when the write is on the coordinator's own disk.
+/// A future that completes when the write has been synced to the coordinator's local disk.
 pub(crate) type LocalSync = Shared<BoxFuture<'static, Result<(), CallError>>>;
 
-/// One call to a replica with the objects of several groups. It returns, for each object, the rank of a
-/// newer write on the replica, or 0.
+/// A shared future for one batched merge call to a replica, which may carry objects from several
+/// groups. For each object, it yields the LWW rank of a newer write on the replica, or 0 if there
+/// is none.
 type BatchCall = Shared<BoxFuture<'static, Result<Arc<[u64]>, CallError>>>;
 
-/// A node's response, with the rank of a newer write that the node holds.
+/// A replica's response to a write. On success, it includes the LWW rank of a newer write on that
+/// replica, if there is one.
 type Ack = (Uid, Result<Option<Rank>, CallError>);
 
-/// A write that has enough nodes for its quorum, and that this node has not applied yet.
+/// The replication plan for a write. Enough nodes are up to reach its quorum, but the write has not
+/// been applied locally yet.
 #[derive(Clone)]
 pub(crate) struct WritePlan {
     pub(crate) write: ValidatedWrite,
@@ -65,11 +69,12 @@ pub(crate) struct WritePlan {
 pub(crate) enum BatchedPutResult {
     /// The put reached its quorum.
     Acknowledged(WriteReply),
-    /// The put must continue with [`replicate`], so that it is not applied a second time.
+    /// The put was applied locally but did not reach its quorum. The caller must resume it with
+    /// [`replicate`] instead of applying it again.
     Unfinished(Box<(WritePlan, PreparedWrite, LocalSync)>),
 }
 
-/// Makes the store's sync result available to several waiters.
+/// Wraps the store's sync completion in a shared future, so that several tasks can await it.
 pub(crate) fn local_sync(synced: Completion<()>) -> LocalSync {
     let synced = synced.map(|result| match result {
         Ok(result) => result.map_err(|error| CallError::Lost(error.to_string())),
@@ -78,8 +83,8 @@ pub(crate) fn local_sync(synced: Completion<()>) -> LocalSync {
     synced.boxed().shared()
 }
 
-/// Starts the state machine for a write, after waiting for connections to new members if it needs them.
-/// Returns `None` if too few nodes are up.
+/// Starts the replication state machine for a write. If the quorum depends on new members, first
+/// waits for them to connect. Returns `None` if too few nodes are up to reach the write quorum.
 pub(crate) async fn start(
     node: &Node,
     write: &mut ValidatedWrite,
@@ -96,8 +101,8 @@ pub(crate) async fn start(
     }
 }
 
-/// Replicates one write. It completes when W nodes have the write on disk, and continues with the
-/// remaining replicas in the background.
+/// Replicates one write. The future completes when W nodes have persisted the write, and
+/// replication to the remaining replicas continues in the background.
 pub(crate) fn replicate(
     node: &Arc<Node>,
     plan: WritePlan,
@@ -118,8 +123,8 @@ pub(crate) fn replicate(
     }
 }
 
-/// Replicates puts of one keyspace with a single call to each replica. Returns one entry for each put, in
-/// order. No plan may [use fallbacks](Write::may_use_fallbacks).
+/// Replicates puts to one keyspace with a single call to each replica. Returns one result for each
+/// put, in order. None of the plans may [use fallbacks](Write::may_use_fallbacks).
 pub(crate) async fn replicate_batch(
     node: &Arc<Node>,
     puts: Vec<(WritePlan, PreparedWrite)>,
@@ -191,8 +196,9 @@ pub(crate) async fn replicate_batch(
     results.collect()
 }
 
-/// Fails writes that the local store did not apply before their deadline, and returns their errors. If
-/// `applied` yields their objects later, they are kept as hints for the other replicas.
+/// Abandons writes that the local store did not apply before their deadline, and returns an error
+/// for each. If the store applies the writes later, their objects are stored as hints for the other
+/// replicas.
 pub(crate) fn abandon(
     node: &Arc<Node>,
     plans: Vec<WritePlan>,
@@ -201,7 +207,7 @@ pub(crate) fn abandon(
     let (mut failures, mut writes) = (Vec::new(), Vec::new());
     for plan in plans {
         let mut late = Replication::new(node, plan);
-        let response = (late.write.started.elapsed(), Some("has a slow disk".into()));
+        let response = (late.write.started.elapsed(), Some("timed out writing to its local disk".into()));
         late.responses.insert(node.uid, response);
         failures.push(late.quorum_unmet());
         writes.push(late);
@@ -217,19 +223,20 @@ pub(crate) fn abandon(
     failures
 }
 
-/// The result of one attempt.
+/// The outcome of one replication attempt.
 enum AttemptOutcome {
     /// W nodes of every replica set have the write on disk.
     Met,
     /// Too many nodes failed, or the deadline passed.
     Unmet,
-    /// The layout has changed, according to the given replica or else to this node.
+    /// The layout has changed. Holds the replica that reported the change, or `None` if this node
+    /// detected it.
     Stale(Option<Uid>),
 }
 
-/// A change that lets a failed attempt continue.
+/// A change in cluster state that allows a failed replication attempt to be retried.
 enum Recovery {
-    /// This replica was considered down and now accepts the write.
+    /// The given replica was considered down, but now accepts writes.
     Replica(Uid),
     /// The layout has changed, so other nodes may be replicas.
     Layout,
@@ -237,7 +244,7 @@ enum Recovery {
 
 struct Replication {
     node: Arc<Node>,
-    /// The write, or the first write of the group.
+    /// The write being replicated. For a group, this is the group's first write.
     write: ValidatedWrite,
     replicas: Vec<Uid>,
     /// The layouts that the current attempt is based on.
@@ -247,18 +254,19 @@ struct Replication {
     steps: Vec<WriteStep>,
     /// The encoded object of a single write.
     object: Bytes,
-    /// The object without its values, if the replicas probably have those.
+    /// The encoded object metadata without values. It is set if the replicas probably already store
+    /// the values.
     outline: Option<Bytes>,
     /// The keys and encoded objects of a group. Empty for a single write.
     batch: Vec<(Key, Bytes)>,
-    /// The replicas that need hints, collected while a group may still be split. After a split,
-    /// each put stores its own hints.
+    /// The replicas that need hints. Storing these hints is deferred while the group may still be
+    /// split, because after a split each put stores its own hints.
     deferred_hints: Option<Vec<Uid>>,
     in_flight: FuturesUnordered<BoxFuture<'static, Ack>>,
     sent: BTreeSet<Uid>,
     /// The latency and the error of each response.
     responses: SmallMap<Uid, (Duration, Option<String>)>,
-    /// The highest rank of a newer write on a replica.
+    /// The highest LWW rank of any newer write that a replica reported.
     outranked_by: Option<Rank>,
     /// A replica that knows a newer layout.
     stale: Option<Uid>,
@@ -286,8 +294,8 @@ impl Replication {
         })
     }
 
-    /// Replicates a single write until it reaches its quorum, restarting after layout changes and
-    /// recoveries.
+    /// Replicates a single write until it reaches its quorum, retrying when the layout changes or a
+    /// replica recovers.
     async fn reach_quorum(&mut self, local: LocalSync) -> Result<(), Failure> {
         self.await_local(local.clone());
         loop {
@@ -308,7 +316,8 @@ impl Replication {
         }
     }
 
-    /// Runs the only attempt of a group, whose objects are sent by `calls`.
+    /// Runs a single replication attempt for a group of puts. The group's objects are sent by the
+    /// shared batch calls in `calls`.
     fn run_group(
         &mut self,
         calls: &BTreeMap<Uid, BatchCall>,
@@ -331,7 +340,7 @@ impl Replication {
         self.in_flight.push(Box::pin(local.map(move |result| (me, result.map(|()| None)))));
     }
 
-    /// Runs one attempt until its quorum is met or cannot be met.
+    /// Runs one replication attempt until the write quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
         let deadline = tokio::time::sleep_until(self.write.deadline.into());
@@ -356,8 +365,8 @@ impl Replication {
         }
     }
 
-    /// Updates the layout and prepares a new attempt with the same object. A replica that already has the
-    /// object stores nothing.
+    /// Refreshes the layout and prepares a new attempt with the same object. Resending is
+    /// idempotent, because a replica that already has the object stores nothing.
     async fn restart(&mut self, newer_layout_at: Option<Uid>) -> Result<(), Failure> {
         if clock::now() >= self.write.deadline {
             return Err(self.quorum_unmet());
@@ -385,8 +394,9 @@ impl Replication {
         Ok(())
     }
 
-    /// Looks for a way to continue after a failed attempt. It waits only for a new member that is still
-    /// connecting, and only while there is time left to report a failure.
+    /// Returns a change that allows a failed attempt to be retried, or `None` if there is none.
+    /// Waits only if a new member is still connecting, and only while more than half of the timeout
+    /// remains.
     async fn await_recovery(&mut self) -> Option<Recovery> {
         while self.write.has_half_timeout_left() {
             if self.node.cluster().is_ok_and(|now| now.digest != self.write.cluster.digest) {
@@ -407,8 +417,8 @@ impl Replication {
         None
     }
 
-    /// Returns whether this node has learned of no new replicas since the attempt started.
-    /// Otherwise the write may be stored only on nodes that reads no longer query.
+    /// Returns whether the attempt targeted every replica in this node's current layouts. If it did
+    /// not, the write may be stored only on nodes that reads no longer query.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         now.is_ok_and(|now| now.covers(&self.write.key, &self.known) == Coverage::Known)
@@ -449,7 +459,8 @@ impl Replication {
         }
     }
 
-    /// Executes the steps, and returns the one that ends the attempt, if any.
+    /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
+    /// there is one.
     fn execute(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
         let mut end = None;
         for step in steps {
@@ -566,8 +577,8 @@ impl Replication {
     }
 }
 
-/// Builds a reply without quorum details. `newer_rank` is the highest rank of a newer remote write,
-/// or 0.
+/// Builds a write reply without quorum details. `newer_rank` is the highest LWW rank of any newer
+/// write on another replica, or 0 if there is none.
 fn brief_reply(write: &ValidatedWrite, prepared: &PreparedWrite, newer_rank: u64) -> WriteReply {
     let outranked_by = prepared.outranked_by.map_or(0, |rank| rank.0).max(newer_rank);
     WriteReply {
@@ -580,7 +591,8 @@ fn brief_reply(write: &ValidatedWrite, prepared: &PreparedWrite, newer_rank: u64
     }
 }
 
-/// Stores hints for a replica. A hint that does not fit is dropped, and anti-entropy repairs its key.
+/// Stores hints for a replica. If hint storage is full, the hint is dropped and anti-entropy later
+/// repairs the key.
 async fn store_hints(node: &Node, replica: Uid, objects: &[(Key, Bytes)]) {
     for chunk in objects.chunks(CONCURRENT_HINTS_MAX) {
         let mut stored = FuturesUnordered::new();

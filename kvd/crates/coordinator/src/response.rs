@@ -1,4 +1,4 @@
-//! Turns an object into the values and contexts of a response.
+//! Converts a stored object into the siblings and causal contexts of a client response.
 
 use super::wire_dot;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub(super) enum ReadPurpose {
 }
 
 impl ReadPurpose {
-    /// Returns the versions that the context of such a read covers.
+    /// Returns the scope of the causal context for a read with this purpose.
     pub(super) fn scope(self, now_ms: u64) -> ContextScope {
         match self {
             Self::Show => ContextScope::VisibleAt(now_ms),
@@ -29,13 +29,13 @@ impl ReadPurpose {
     }
 }
 
-/// Returns the values that a client sees at `now_ms`.
+/// Returns the values that are visible to clients at time `now_ms`.
 pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<VisibleValue> {
     object.visible(now_ms, |sum| value_checksum(key.bytes(), Some(sum)))
 }
 
-/// Builds one sibling of a response. `value` is its decompressed bytes, or empty if those were not
-/// requested.
+/// Builds one `Sibling` message for a response. `value` holds the decompressed bytes, or is empty
+/// if the client did not request values.
 pub(super) fn sibling(
     (node, sealer): (&Node, &ContextSealer),
     key: &Key,

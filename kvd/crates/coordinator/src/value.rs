@@ -12,15 +12,16 @@ use std::cell::RefCell;
 use std::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
 
-/// Minimum size of a value for which compression is attempted. Shorter values gain nothing from it.
+/// Minimum value size for which compression is attempted. Smaller values do not benefit from
+/// compression.
 pub const COMPRESS_BYTES_MIN: usize = 64;
 
-/// The zstd compression level, out of 22. Level 3 takes 50% longer and does not make JSON records
-/// any smaller.
+/// The zstd compression level (the maximum is 22). Level 3 takes 50% longer without making JSON
+/// records any smaller.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Maximum size of a value that is processed on a request thread. Larger values would block the
-/// thread for milliseconds.
+/// Maximum size of a value that is compressed or decompressed inline on a request thread. Larger
+/// values would block the thread for milliseconds.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
 
 thread_local! {
@@ -37,8 +38,8 @@ thread_local! {
 #[error("the stored bytes do not decompress to the declared length")]
 pub struct DecompressError;
 
-/// Compresses a value for storage, or leaves it uncompressed if that would save less than 1/8 of
-/// its size.
+/// Compresses a value for storage. Returns the value uncompressed if compression would save less
+/// than 1/8 of its size.
 pub fn compress(codec: Codec, value: &Bytes) -> Value {
     let plain = || Value::Plain(value.clone());
     if value.len() < COMPRESS_BYTES_MIN {
@@ -115,7 +116,8 @@ pub fn decode_verified(key: &Key, record: &Record) -> Result<Bytes, Failure> {
     }
 }
 
-/// Runs `work` inline if `bytes` is small, and otherwise on a blocking thread with a deadline.
+/// Runs `work` inline if `bytes` is at most `INLINE_BYTES_MAX`. Otherwise, runs it on a blocking
+/// thread and waits until `deadline`.
 pub async fn run_or_offload<T: Send + 'static>(
     deadline: Instant,
     bytes: usize,
@@ -130,7 +132,7 @@ pub async fn run_or_offload<T: Send + 'static>(
             "the task that compresses or decompresses a large value was aborted",
         )),
         Err(_) => Err(errors::overloaded(
-            "the deadline expired while compressing or decompressing a value",
+            "deadline exceeded while compressing or decompressing a value",
         )),
     }
 }

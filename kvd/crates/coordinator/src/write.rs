@@ -1,4 +1,5 @@
-//! A client's put, delete, add or touch: the request as received, and its validated form.
+//! Types that represent a client write (put, delete, add or touch), both as received and after
+//! validation.
 
 use super::ttl::ttl_ms;
 use bytes::Bytes;
@@ -27,12 +28,13 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The position of a write among the other writes of its key, in a last-write-wins keyspace.
+/// The ordering of a write relative to other writes to the same key in a last-write-wins keyspace.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Precedence {
-    /// The rank of the write, or 0.
+    /// The LWW rank of the write, or 0 if it has none.
     rank: u64,
-    /// Whether the rank is known to be above every earlier write, so that any higher rank came later.
+    /// Whether the rank is known to exceed that of every earlier write. If so, a write with a
+    /// higher rank must have happened later.
     is_above: bool,
 }
 
@@ -42,29 +44,32 @@ impl Precedence {
         Self { rank: Rank::now(clock::now_ms(), None).0, is_above: false }
     }
 
-    /// Returns the precedence of a write that is repeated because a replica holds the given rank.
+    /// Returns the precedence for retrying a write that was outranked. The new rank is greater than
+    /// `rank`.
     pub(crate) fn above(rank: Rank) -> Self {
         Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true }
     }
 
-    /// Returns the precedence of a write that replaces the given write but no later one.
+    /// Returns a precedence immediately above `rank`, so that the write supersedes the value with
+    /// that rank but not any later write.
     pub(crate) fn just_above(rank: Option<Rank>) -> Self {
         Self { rank: rank.map_or(0, |rank| rank.0.saturating_add(1)), is_above: true }
     }
 }
 
-/// A write as it was received.
+/// A client's write request, before validation.
 #[derive(Clone)]
 pub(crate) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
-    /// An add in a linearizable keyspace. In other keyspaces an add is represented as a put with
-    /// `adds`, as it is between nodes.
+    /// An increment in a linearizable keyspace. In other keyspaces, an increment is represented as
+    /// a put with the `adds` field set, which is also how it is sent between nodes.
     Add(AddRequest),
     Touch(TouchRequest),
 }
 
-/// A uniform view of a write. A field that the request does not have is empty.
+/// A uniform view of the fields of any kind of write request. Fields that do not apply to the
+/// request have empty or default values.
 #[derive(Clone, Copy)]
 pub(crate) struct WriteFields<'a> {
     pub(crate) verb: &'static str,
@@ -122,7 +127,8 @@ pub(crate) struct ValidatedWrite {
     /// The write quorum W, if the request overrides it.
     pub(crate) w: Option<u8>,
     pub(crate) mode: Mode,
-    /// The mode, if the request overrides it.
+    /// The request's override of the keyspace's quorum mode: `true` for strict and `false` for
+    /// sloppy.
     strict: Option<bool>,
     pub(crate) compression: Option<Codec>,
     pub(crate) intent: WriteIntent,
@@ -178,14 +184,14 @@ impl ClientWrite {
         }
     }
 
-    /// Returns whether the write has no context and must supersede the values that a get returns.
+    /// Returns whether the write has no context and must replace all of the key's current values.
     pub(crate) fn replaces_current_values(&self) -> bool {
         let fields = self.fields();
         fields.replace && fields.context.is_empty()
     }
 
-    /// Fixes the context for all later attempts. A second read could return values that were written after
-    /// the first, and the write would then erase them.
+    /// Pins the causal context for this and all later attempts. Reading the context again could
+    /// return values written after the first read, which the write would then wrongly overwrite.
     pub(crate) fn supersede(
         &mut self,
         context: Bytes,
@@ -205,7 +211,8 @@ impl ClientWrite {
         }
     }
 
-    /// Adds the context and the request ID for a retry to a failure whose outcome is unknown.
+    /// Attaches the context and request ID needed for a retry to `failure`, if the write's outcome
+    /// is unknown.
     pub(crate) fn with_retry_details(&self, failure: Failure) -> Failure {
         let WriteFields { context, request_id, .. } = self.fields();
         errors::with_retry_info(failure, context.clone(), request_id.clone())
@@ -357,7 +364,8 @@ fn mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
 }
 
 impl ValidatedWrite {
-    /// Switches to a newer layout, in which N, W and the mode may differ. A requested W is capped at N.
+    /// Updates the write for a newer layout, in which N, W and the quorum mode may differ. An
+    /// explicitly requested W is capped at N.
     pub(crate) fn adopt_layout(&mut self, cluster: Arc<Cluster>) {
         if let Some(keyspace) = cluster.layout.keyspace_by_id(self.key.keyspace()) {
             let needed = self.w.unwrap_or(keyspace.w).min(keyspace.n);
@@ -372,8 +380,8 @@ impl ValidatedWrite {
         Precedence { rank, is_above: self.is_above }
     }
 
-    /// Returns whether the write is a delete without a context, which removes whatever its
-    /// coordinator holds.
+    /// Returns whether the write is a blind delete. A blind delete has no context and removes
+    /// whichever versions the coordinator stores.
     fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }
@@ -395,12 +403,12 @@ impl ValidatedWrite {
         parties.ok_or_else(errors::layout_stale)
     }
 
-    /// Returns the layouts that these replica sets are based on.
+    /// Returns the layouts from which `replica_sets` was computed.
     pub(crate) fn known_layouts(&self, parties: &ReplicaSets) -> KnownLayouts {
         KnownLayouts { newest: self.cluster.layout.id(), sets: parties.origins.clone().into() }
     }
 
-    /// Returns the inputs to the choice of a coordinator.
+    /// Returns the routing state that is used to choose the write's coordinator.
     pub(crate) fn writer<'a>(
         &self,
         node: &Node,
@@ -424,13 +432,13 @@ impl ValidatedWrite {
             .forward_order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
     }
 
-    /// Returns whether another member is reachable.
+    /// Returns whether the peer `uid` is reachable.
     pub(crate) fn is_reachable(&self, uid: Uid) -> bool {
         self.cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
     }
 
-    /// Repairs a corrupt local copy before a blind delete. The delete would otherwise cover nothing, and
-    /// leave the values on the other replicas.
+    /// Repairs the local copy, if it is corrupt, before a blind delete. Otherwise the delete would
+    /// supersede no versions, and the values would survive on the other replicas.
     pub(crate) async fn repair_local_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
             let until = corrupt::repair_deadline(self.deadline);
@@ -449,7 +457,8 @@ impl ValidatedWrite {
         self.intent.record.value.is_some()
     }
 
-    /// Returns the input of the replication state machine, with this node as the coordinator.
+    /// Builds the specification for the replication state machine, with this node as the
+    /// coordinator.
     pub(crate) fn spec(&self, node: &Node, parties: &ReplicaSets) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
         let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
@@ -457,8 +466,8 @@ impl ValidatedWrite {
     }
 }
 
-/// Returns the error for a write that is rejected before anything is stored, because too few
-/// replicas accept it.
+/// Returns the error for a write that is rejected up front because too few replicas are available
+/// to reach the write quorum.
 pub(crate) fn too_few_replicas(
     cluster: &Cluster,
     (verb, key): (&str, &Key),

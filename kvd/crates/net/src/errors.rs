@@ -1,6 +1,6 @@
-//! Constructors for the errors that clients receive. Each error states what failed, why, the
-//! resulting state and what to try. Each line of advice is either prose or a command that can be
-//! run as written.
+//! Constructors for the errors that clients receive. Each error states what failed, the cause, the
+//! resulting state and a suggested fix. Each line of the suggestion is either prose or a command
+//! that can be run as written.
 
 use bytes::Bytes;
 use kvd_core::key::KeyError;
@@ -13,7 +13,8 @@ use proto::shell::{self, quoted};
 use proto::ttl;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome, ReplicaAnswer, Sibling};
 
-/// The error of a failed request. It is boxed because errors are large and rare.
+/// The error returned by a failed request. It is boxed because error details are large and rarely
+/// needed.
 pub type Failure = Box<ErrorDetail>;
 
 fn failure(code: ErrorCode, what: impl Into<String>, why: impl Into<String>) -> Failure {
@@ -29,7 +30,7 @@ fn not_applied(mut failure: Failure) -> Failure {
     failure
 }
 
-/// Formats a key for messages. A long key is shortened to its beginning and end.
+/// Formats a key for use in messages. The middle of a long key is replaced with an ellipsis.
 pub fn format_key(key: &[u8]) -> String {
     const SHOWN_MAX: usize = 128;
     match key.len() {
@@ -73,12 +74,12 @@ pub fn interrupted_by_shutdown() -> Failure {
     stopped
 }
 
-/// Returns the error for a node that an operator has drained of client requests.
+/// Returns the error for a client request to a node that an operator has drained.
 pub fn drained(name: &str) -> Failure {
     let mut draining = failure(
         ErrorCode::Draining,
         format!("{name} is drained"),
-        "an operator has stopped it from accepting client requests",
+        "an operator has disabled client requests on this node",
     );
     draining.advice = format!("kvctl nodes undrain {}", quoted(name));
     not_applied(draining)
@@ -91,7 +92,8 @@ pub fn overloaded(why: &str) -> Failure {
     not_applied(overloaded)
 }
 
-/// Returns the error for a write whose coordinator has passed its disk usage watermark.
+/// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
+/// watermark.
 pub fn disk_full(name: &str) -> Failure {
     let why = "its disk is full or nearly full; gets, deletes and repair still work";
     let mut full = failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), why);
@@ -106,7 +108,8 @@ pub fn internal(what: impl Into<String>) -> Failure {
     failure(ErrorCode::Internal, what, "this is a bug in kvd")
 }
 
-/// Converts a failure into that of a read, which has no write outcome or resulting state.
+/// Clears the write outcome and the resulting state from `failure`, because neither applies to a
+/// read.
 pub fn into_read_failure(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unspecified.into();
     failure.state.clear();
@@ -132,14 +135,14 @@ pub fn with_retry_info(mut failure: Failure, context: Bytes, request_id: Bytes) 
     failure
 }
 
-/// Converts the failure of the read that precedes a write into the failure of that write.
+/// Converts the failure of a read-before-write into a write failure whose outcome is "not applied".
 pub fn preread_failed(failure: Failure) -> Failure {
     let mut unseen = not_applied(into_read_failure(failure));
     unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
     unseen
 }
 
-/// Returns the error for a touch of a key that does not have exactly one value.
+/// Returns the error for a touch request on a key that has no value or has siblings.
 pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
     let key = format_key(key);
     let mut failure = match values {
@@ -156,18 +159,18 @@ pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
     };
     if values > 1 {
         failure.advice =
-            "resolve the siblings with a put that uses the context from a get, or add 0 if the \
-             key is a counter"
+            "resolve the siblings with a put that uses the context from a get; if the key is a \
+             counter, increment it by 0"
                 .into();
     }
     not_applied(failure)
 }
 
-/// Returns the error for a delete when the replicas that responded have no value, but are too few
-/// to prove that the key is absent.
+/// Returns the error for a delete that cannot determine whether the key exists. The replicas that
+/// responded have no value, but they do not form a read quorum.
 pub fn delete_quorum_unmet(key: &[u8]) -> Failure {
     let what = format!(
-        "cannot delete {}: too few replicas responded to determine its current value",
+        "cannot delete {}: read quorum not met while looking up its current value",
         format_key(key)
     );
     let mut unknown =
@@ -197,7 +200,7 @@ pub fn value_too_large(bytes: usize, max: u32, keyspace: &str) -> Failure {
     not_applied(large)
 }
 
-/// Returns the error for an invalid R or W.
+/// Returns the error for an invalid read quorum (R) or write quorum (W).
 pub fn quorum_invalid(error: &QuorumError) -> Failure {
     not_applied(failure(ErrorCode::QuorumInvalid, "invalid quorum", error.to_string()))
 }
@@ -308,7 +311,7 @@ pub fn write_rejected(refused: &WriteRejection) -> Failure {
     not_applied(detail)
 }
 
-/// Returns the error for a local copy of a key that failed checksum verification.
+/// Returns the error for a key whose local copy failed checksum verification.
 pub fn checksum_failed() -> Failure {
     failure(
         ErrorCode::RecordBad,
@@ -318,8 +321,8 @@ pub fn checksum_failed() -> Failure {
     )
 }
 
-/// Returns the error for a node whose storage has stopped. An in-flight write may or may not have
-/// reached its disk.
+/// Returns the error for a node whose storage engine has stopped. An in-flight write may or may not
+/// have been persisted.
 pub fn storage_stopped(why: &str) -> Failure {
     let mut stopped = failure(ErrorCode::StorageFailed, "this node's storage has stopped", why);
     stopped.outcome = Outcome::Unknown.into();
@@ -328,12 +331,12 @@ pub fn storage_stopped(why: &str) -> Failure {
     stopped
 }
 
-/// Returns the error for a write that the storage writer dropped when it stopped.
+/// Returns the error for a write that was still pending when the storage writer thread exited.
 pub fn storage_dropped() -> Failure {
     storage_stopped("the storage writer exited before completing the write")
 }
 
-/// Returns the error for a corrupt copy that cannot be repaired at the moment.
+/// Returns the error for a key whose local copy is corrupt and cannot currently be repaired.
 pub fn corrupt_copy(why: impl Into<String>) -> Failure {
     let mut damaged = failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", why);
     damaged.advice = "retry when the other replicas are available\nkvctl nodes list".into();
@@ -346,7 +349,7 @@ pub struct UnmetQuorum<'a> {
     pub verb: &'a str,
     /// The key to show in the error message.
     pub key: &'a [u8],
-    /// The name of the quorum, such as R or W, and its size.
+    /// The quorum's name (such as `R` or `W`) and the number of responses it requires.
     pub quorum: (&'a str, u8),
     /// The nodes that responded to the read or acknowledged the write.
     pub acks: Vec<String>,
@@ -374,7 +377,8 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     let mut what =
         format!("{verb} {key} needed {requested}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
-        what += " but none from a replica that can confirm whether the key exists";
+        what += " , but cannot determine whether the key exists because no in-sync primary replica \
+             responded";
     }
     let failed_replicas: Vec<String> = replicas
         .iter()
@@ -382,10 +386,10 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
         .map(|r| format!("{} {}", r.node, r.error))
         .collect();
     let why = match failed_replicas.len() {
-        0 => "no replica failed, but the deadline expired".to_owned(),
+        0 => "deadline exceeded before a quorum was reached; no replica reported an error".to_owned(),
         failed => {
             format!(
-                "{failed} of {} replicas did not respond: {}",
+                "{failed} of {} replicas were unavailable or returned an error: {}",
                 replicas.len(),
                 failed_replicas.join(", ")
             )
@@ -428,17 +432,18 @@ pub fn repair_quorum_unmet(
 ) -> Failure {
     let (key, got) = (format_key(key), held.len());
     let what =
-        format!("get {key} found divergent replicas, and read repair reached only {got} of W={w}");
-    let why = "a strict get returns a value only after a write quorum stores it, so that later gets \
-         cannot miss it";
+        format!("get {key} found divergent replicas, and read repair did not reach the write quorum: \
+             needed W={w}, got {got}");
+    let why = "a strict get returns a value only after it is stored on a write quorum, which \
+         guarantees that later gets also see it";
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
     detail.advice = "retry when the replicas are available\nkvctl nodes list".into();
     (detail.acks, detail.needed, detail.replicas) = (got as u32, w.into(), replicas);
     detail
 }
 
-/// Returns the error for a scan with `require_complete` that did not reach R replicas of a
-/// partition. `why` describes the replicas that did not respond.
+/// Returns the error for a scan with `require_complete` that did not reach the read quorum for a
+/// partition. `reason` lists the error from each failed replica.
 pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) -> Failure {
     let what = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
@@ -449,8 +454,8 @@ pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), why: &[Stri
     detail
 }
 
-/// Returns the error for a TTL, or a request for no expiry, that exceeds the keyspace's maximum
-/// TTL.
+/// Returns the error for a write whose TTL exceeds the keyspace's maximum TTL. A write that
+/// requests no expiry also exceeds the maximum.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
     let (name, max_ttl) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
     let why = format!("the maximum TTL in keyspace {name} is {max_ttl}");
@@ -471,25 +476,26 @@ pub fn not_linearizable(keyspace: &str) -> Failure {
     refused
 }
 
-/// Returns the error for an increment in a last-write-wins keyspace, which would lose one of two
-/// concurrent increments.
+/// Returns the error for an increment in a last-write-wins keyspace. Such keyspaces do not support
+/// counters, because concurrent increments would overwrite each other.
 pub fn counters_unsupported(keyspace: &str) -> Failure {
-    let why = "it is last-write-wins, so one of two concurrent increments would be lost";
+    let why = "the keyspace uses last-write-wins, so concurrent increments would overwrite each other";
     let mut refused =
         invalid_argument(&format!("keyspace {keyspace} does not support counters"), why);
     refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
     refused
 }
 
-/// Returns the error for a touch in a linearizable keyspace, where a client may extend a TTL only
-/// if it knows that the value is unchanged.
+/// Returns the error for a touch request in a linearizable keyspace. In such a keyspace, a client
+/// must extend a TTL with a conditional put, which verifies that the value is unchanged.
 pub fn touch_unsupported(keyspace: &str) -> Failure {
     let why =
-        format!("keyspace {keyspace} is linearizable, and another client may own the key by now");
+        format!("keyspace {keyspace} is linearizable, and a touch could extend the TTL of a value \
+             that another client has since written");
     let mut refused = invalid_argument("linearizable keyspaces do not support touch", why);
     refused.advice =
-        "put the value again on condition that it is unchanged: kvctl put KEY VALUE --ttl 30s \
-         --if-context CONTEXT"
+        "rewrite the value with a conditional put: kvctl put KEY VALUE --ttl 30s --if-context \
+         CONTEXT"
             .into();
     refused
 }
@@ -502,7 +508,7 @@ pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
         Some(there) if there.value.len() as u64 == there.size => {
             format!("the current value is {}", format_key(&there.value))
         }
-        Some(there) => format!("the key has a value of {} bytes", there.size),
+        Some(there) => format!("the current value is {} bytes long", there.size),
     };
     let what = format!("precondition failed for key {key}");
     let mut failed = failure(ErrorCode::ConditionFailed, what, why);
@@ -518,7 +524,8 @@ pub fn read_condition_failed(key: &[u8]) -> Failure {
     failure(ErrorCode::ConditionFailed, what, "If-Match does not list the current ETag")
 }
 
-/// Returns the error for an increment of a value that is not an integer or would overflow.
+/// Returns the error for an increment that fails because the current value is not an integer or the
+/// result would overflow.
 pub fn not_a_number(key: &[u8]) -> Failure {
     let what = format!("cannot increment {}", format_key(key));
     let why = "its value is not a 64-bit integer, or the sum would overflow";
@@ -531,15 +538,17 @@ pub fn not_a_number(key: &[u8]) -> Failure {
 /// history.
 pub fn request_history_expired(key: &[u8]) -> Failure {
     let why =
-        "the request is a retry, and the key's request history no longer reaches back far enough";
+        "the request is a retry, and its first attempt may have been evicted from the key's \
+         request history";
     outcome_undecidable(key, why)
 }
 
-/// Returns the error for a write whose client has since sent a request with a higher sequence
-/// number.
+/// Returns the error for a write that is fenced off because the same client has since sent a
+/// request with a higher sequence number.
 pub fn fenced(key: &[u8]) -> Failure {
     let why =
-        "the key has seen a request ID with the same first 16 digits and a higher sequence number";
+        "a later request from the same client has already accessed the key (its request ID has \
+         the same first 16 digits and a higher sequence number)";
     outcome_undecidable(key, why)
 }
 
@@ -563,14 +572,14 @@ pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
     refused
 }
 
-/// Returns the error for a replica that lost data and may therefore have forgotten its Paxos
-/// promises.
+/// Returns the error for a Paxos request to a replica that has lost data. The replica cannot take
+/// part in quorums, because the lost data may include its promises.
 pub fn excluded_from_quorums() -> Failure {
-    let why = "it lost data and is not yet in sync with the other replicas";
+    let why = "the node lost data and is not yet in sync with the other replicas";
     not_applied(failure(ErrorCode::RecordBad, "this node is excluded from quorums", why))
 }
 
-/// Returns the error for a range or reverse scan over keys that are not stored in order.
+/// Returns the error for a range scan or reverse scan on keys that are not stored in sorted order.
 pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
     let name = &keyspace.name;
     let (why, advice) = match keyspace.group_by.map(char::from) {
@@ -591,26 +600,27 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
     refused
 }
 
-/// Returns the error for a forwarded write that no replica confirmed. `sent` indicates whether any
-/// replica may have received it.
+/// Returns the error for a forwarded write that no replica acknowledged. `sent` indicates whether
+/// any replica may have received the write.
 pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Failure {
-    let result = if sent { "was not confirmed by any" } else { "could not be forwarded to any" };
+    let result = if sent { "was not acknowledged by any" } else { "could not be forwarded to any" };
     let what = format!("{verb} {} {result} replica of the key", format_key(key));
     let detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
     if sent { mark_outcome_unknown(detail) } else { not_applied(detail) }
 }
 
-/// Returns the error for a write that has no effect on the key's current state, but that an
-/// unresponsive replica may still apply later.
+/// Returns the error for a write whose outcome is still open. The write would have no effect on the
+/// key's current state, but it was also forwarded to an unresponsive replica, which may apply it
+/// later.
 pub fn write_still_pending(key: &[u8]) -> Failure {
     let what = format!("the write to {} has not been applied yet", format_key(key));
-    let why = "the replica that it was forwarded to did not respond, and may still apply it after the \
-         key changes";
+    let why = "the write was forwarded to a replica that did not respond; that replica may still apply \
+         the write if the key changes";
     mark_outcome_unknown(failure(ErrorCode::QuorumUnmet, what, why))
 }
 
-/// Returns the error for a forwarded write that reached a node that is not a replica of the key,
-/// because the layouts differ.
+/// Returns the error for a write that was forwarded to a node that is not a replica of the key.
+/// This happens when the sender and the receiver have different layouts.
 pub fn layout_stale() -> Failure {
     not_applied(failure(
         ErrorCode::LayoutStale,
@@ -619,17 +629,18 @@ pub fn layout_stale() -> Failure {
     ))
 }
 
-/// Returns the error for a write whose coordinator does not know all replicas of the key. The
-/// stored copy does not count toward the quorum.
+/// Returns the error for a write whose coordinator has an outdated layout that omits some of the
+/// key's replicas. The write is stored, but does not count toward the quorum.
 pub fn coordinator_layout_stale() -> Failure {
     failure(
         ErrorCode::LayoutStale,
         "the coordinator's layout is out of date",
-        "the coordinator does not know all replicas of the key",
+        "the coordinator's layout omits some of the key's replicas",
     )
 }
 
-/// Returns the error for a read under a layout for which this replica no longer serves reads.
+/// Returns the error for a read that was routed with an old layout to a replica that no longer
+/// serves reads for the key.
 pub fn replica_closed() -> Failure {
     failure(
         ErrorCode::ReplicaClosed,
@@ -658,7 +669,8 @@ pub fn plan_rejected(why: impl Into<String>, advice: &str) -> Failure {
     refused
 }
 
-/// Returns the error for a plan that would no longer make the changes that it describes.
+/// Returns the error for a plan that is out of date because the cluster has changed since the plan
+/// was created.
 pub fn plan_stale(why: impl Into<String>) -> Failure {
     let what = "the cluster has changed since the plan was created";
     let mut stale = failure(ErrorCode::PlanStale, what, why);
@@ -667,19 +679,19 @@ pub fn plan_stale(why: impl Into<String>) -> Failure {
     stale
 }
 
-/// Returns the error for an unknown operation.
+/// Returns the error for an admin operation that does not exist.
 pub fn op_unknown(name: &str) -> Failure {
-    let why = "it never existed, or it finished so long ago that it is no longer in the history";
+    let why = "the operation never existed, or it has been pruned from the operation history";
     let mut unknown = failure(ErrorCode::OpUnknown, format!("operation {name:?} not found"), why);
     unknown.advice = "kvctl ops list".into();
     unknown
 }
 
-/// Returns the transient error for a get during a layout transition, when fewer than R replicas are
-/// readable.
+/// Returns the error for a get that finds fewer than R readable replicas during a layout
+/// transition. The condition is transient.
 pub fn too_few_readable(key: &[u8], there: u8, needed: u8) -> Failure {
     let what = format!(
-        "get {} needed R={needed}, but the number of readable replicas is {there}",
+        "get {} needed R={needed}, but only {there} of the key's replicas can serve reads",
         format_key(key)
     );
     let mut few = failure(ErrorCode::QuorumUnmet, what, "the key's replica set is changing");
@@ -735,7 +747,7 @@ pub fn node_unknown(name: &str) -> Failure {
     unknown
 }
 
-/// Returns the error for a required node that is unreachable.
+/// Returns the error for a request that cannot proceed because `node` is unreachable.
 pub fn node_unreachable(node: &str, why: &str) -> Failure {
     let what = format!("{node} is unreachable");
     let mut unreachable = failure(ErrorCode::NodeUnreachable, what, why);
@@ -749,9 +761,9 @@ pub fn cluster_exists(what: impl Into<String>) -> Failure {
     let mut exists = failure(
         ErrorCode::ClusterExists,
         what,
-        "a node's data directory belongs to one cluster permanently",
+        "a data directory is permanently bound to the first cluster that it joins",
     );
     exists.state = "nothing was changed".into();
-    exists.advice = "use blank nodes, started with new, empty data directories".into();
+    exists.advice = "use nodes that were started with new, empty data directories".into();
     not_applied(exists)
 }

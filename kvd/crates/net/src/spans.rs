@@ -1,5 +1,5 @@
-//! Spans for requests that their clients have sampled. They are exported to an OpenTelemetry
-//! collector only if kvd is built with the `otlp` feature.
+//! Tracing spans for requests whose trace context has the sampled flag set. Spans are exported to
+//! an OpenTelemetry collector only if kvd is built with the `otlp` feature.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub struct Span {
     pub name: &'static str,
     /// The keyspace that the operation accessed.
     pub keyspace: String,
-    /// The duration of the span, which ends when it is exported.
+    /// The duration of the span. The end time is the time at which the span is queued for export.
     pub took: Duration,
     /// The error code, if the operation failed.
     pub failed: Option<&'static str>,
@@ -32,7 +32,7 @@ pub struct Span {
 /// The environment variables that specify the collector's address, in order of precedence.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
-/// Returns the value of the first of these environment variables that is set and not empty.
+/// Returns the value of the first environment variable in `variables` that is set and not empty.
 fn first_env_value(variables: [&str; 2]) -> Option<String> {
     let values = variables.into_iter().filter_map(|name| std::env::var(name).ok());
     values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
@@ -40,14 +40,14 @@ fn first_env_value(variables: [&str; 2]) -> Option<String> {
 
 #[cfg(not(feature = "otlp"))]
 mod none {
-    use super::{ENDPOINTS, Span, first_of};
+    use super::{ENDPOINTS, Span, first_env_value};
 
     /// Returns `false`, because this build cannot export spans.
     pub const fn is_on() -> bool {
         false
     }
 
-    /// Logs that export is unavailable, if a collector is configured.
+    /// Logs that span export is unavailable in this build, if a collector is configured.
     pub fn start(_address: &str) {
         if let Some(collector) = first_env_value(ENDPOINTS) {
             tracing::info!(

@@ -40,7 +40,7 @@ pub struct Tls {
     generation: watch::Sender<u64>,
 }
 
-/// The TLS configuration built from one load of the files.
+/// An immutable snapshot of the TLS configuration, built each time the TLS files are loaded.
 pub struct TlsSnapshot {
     /// The configuration for inbound connections.
     pub server: Arc<ServerConfig>,
@@ -124,8 +124,9 @@ impl TlsSnapshot {
         self.clients.verify_client_cert(own, intermediates, now()).is_ok()
     }
 
-    /// Returns whether the chain is a node certificate: it must include the node name and be signed
-    /// by a node CA. A CA that is trusted only for clients cannot issue node certificates.
+    /// Returns whether the chain is a node certificate, meaning that it includes the node name and
+    /// is signed by a node CA. A CA that is trusted only for clients cannot issue node
+    /// certificates.
     pub fn is_node(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, intermediates)) = chain.split_first() else { return false };
         Facts::of(own).is_ok_and(|facts| facts.is_node())
@@ -142,8 +143,8 @@ fn now() -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(clock::now_ms()))
 }
 
-/// Verifies this node's certificate as its peers will, as both a server and a client certificate,
-/// so that problems are found before it is used.
+/// Verifies that this node's certificate is valid for both server and client authentication. Peers
+/// apply the same checks, so problems are detected before the certificate is used.
 fn verify_own_certificate(
     chain: &[CertificateDer<'static>],
     nodes: RootCertStore,

@@ -1,5 +1,5 @@
-//! Tests how the thread scheduling policy follows load. This runs in its own process because the
-//! load state is process-wide.
+//! Tests that the thread scheduling policy changes with load. The test runs in its own process
+//! because the load state is process-wide.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

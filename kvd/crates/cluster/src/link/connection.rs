@@ -24,8 +24,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-/// Size at which a batch is sent without adding more calls, so that a large value delays few
-/// others.
+/// Batch size in bytes at which no more calls are added, so that a large value delays only a few
+/// other calls.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,14 +36,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// long.
 const PROBE_AFTER: Duration = Duration::from_millis(200);
 
-/// The peer is marked unusable, until it next responds, if nothing has been received for this long
-/// while a heartbeat is unanswered or a send is blocked. Other unanswered calls do not count,
-/// because only heartbeats are answered without disk I/O and so cannot be delayed by a slow fsync.
+/// Period of silence after which the peer is marked unusable, provided that a heartbeat is
+/// unanswered or a send is blocked. The peer becomes usable again when it next responds. Other
+/// unanswered calls are ignored, because unlike heartbeats they may be delayed by a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// A request link, which carries a heartbeat every second, is considered broken if nothing has been
-/// received for this long. A bulk link receives only responses, so it is considered broken only if
-/// a call has also timed out.
+/// Period of silence after which a link is considered broken. A request link carries a heartbeat
+/// every second, so silence alone is sufficient. A bulk link has no heartbeats, so it is considered
+/// broken only if a call has also timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// Time to keep reading after a write fails, because the peer's reason for closing may still be in
@@ -57,10 +57,11 @@ const BULK_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// meantime.
 const REPLACEMENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Time that calls on a replaced connection get to receive their responses.
+/// Maximum time to wait for responses to the outstanding calls on a replaced connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The call ID of every heartbeat. Only one is in flight at a time, and no caller waits for it.
+/// The call ID used for all heartbeats. Only one heartbeat is in flight at a time, and no caller
+/// waits for its response.
 const HEARTBEAT_ID: u64 = 0;
 
 /// An established connection to a peer.
@@ -71,7 +72,8 @@ pub(super) struct Connection {
 
 /// Timestamps of recent activity on a connection, used to detect a silent peer.
 struct LinkActivity {
-    /// The time of the last message from the peer, or of connecting if there has been none.
+    /// The time at which the last message was received from the peer. Initially, the time at which
+    /// the connection was opened.
     last_received: Instant,
     ever_received: bool,
     /// The time at which the unanswered heartbeat was sent.
@@ -99,12 +101,12 @@ impl LinkActivity {
     }
 }
 
-/// The way in which a link ended.
+/// The reason why a link stopped running: it either failed or was replaced.
 pub(super) enum LinkOutcome {
     /// The link failed. Holds the reason, and whether the peer ever responded on it.
     Failed(String, bool),
-    /// The link was replaced by this connection. Calls already sent still receive their responses
-    /// on the old one.
+    /// The link was replaced by the given connection. Calls that were already sent still receive
+    /// their responses on the old connection.
     Replaced(Box<Connection>),
 }
 
@@ -131,11 +133,11 @@ impl Link {
         }
     }
 
-    /// Sends, receives and monitors until the link fails or is replaced.
+    /// Runs the link's send, receive and monitoring loops until the link fails or is replaced.
     ///
-    /// The three run concurrently. If reading waited for writing, two nodes could deadlock, each
-    /// waiting for the other to read its responses. If monitoring waited for writing, a peer that
-    /// stops reading would never be detected.
+    /// The three loops run concurrently. If reading waited for writing, two nodes could deadlock,
+    /// each waiting for the other to read its responses. If monitoring waited for writing, a peer
+    /// that stops reading would never be detected.
     pub(super) async fn drive(
         self,
         connection: Connection,
@@ -259,17 +261,18 @@ impl Link {
         }
     }
 
-    /// Acts on the peer's report of whether this node has lost starts or data.
+    /// Handles the fields of a peer's stamp that report whether this node has lost data or has been
+    /// rolled back to an earlier start.
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
             let peer_name = self.node.name_of(self.peer.uid);
             witness::on_lost_starts(&self.node, &peer_name, stamp.forgot_starts).await;
-            return Err("has seen a later start of this node".into());
+            return Err("reported that this node's data directory was restored from an older copy".into());
         }
         if stamp.forgot_data {
             let peer_name = self.node.name_of(self.peer.uid);
             witness::on_lost_data(&self.node, &peer_name).await;
-            return Err("has seen writes that this node no longer has".into());
+            return Err("reported that this node has lost writes".into());
         }
         if !self.peer.mark_confirmed() {
             witness::on_peer_confirmed(&self.node);
@@ -346,8 +349,8 @@ impl Link {
         }
     }
 
-    /// Checks the request link for silence, schedules heartbeats, and starts a layout exchange if
-    /// needed.
+    /// Checks whether the request link has timed out, schedules heartbeats, and starts a layout
+    /// exchange if needed.
     fn check_request_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let activity = lock(&self.activity);
         let silent = activity.last_received.elapsed();
@@ -372,9 +375,9 @@ impl Link {
         Ok(())
     }
 
-    /// Checks the bulk link for silence. Silence alone is normal here, because some calls wait for
-    /// a checkpoint and there are no heartbeats. The link is stuck only if a call timed out and
-    /// nothing has been received since that call was sent.
+    /// Checks whether the bulk link is stuck. Silence alone is normal on a bulk link, because it
+    /// has no heartbeats and some calls wait for a checkpoint. The link is stuck only if a call
+    /// timed out and nothing has been received since that call was sent.
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let mut activity = lock(&self.activity);
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
@@ -391,9 +394,9 @@ impl Link {
         }
     }
 
-    /// Starts a layout exchange whenever the peer's layout digest differs from the local one. If
-    /// this ran only when the difference first appeared, one failed exchange would leave the two
-    /// nodes diverged permanently.
+    /// Starts a layout exchange if the peer's layout digest differs from the local digest. The
+    /// check is repeated periodically, so that one failed exchange cannot leave the two nodes
+    /// permanently diverged.
     fn exchange_layouts(&self) {
         let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history_digest()) else {
             return;
@@ -432,11 +435,12 @@ fn check_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     }
 }
 
-/// An error in opening a link to a peer.
+/// An error that occurred while opening a link to a peer.
 pub(super) struct ConnectError {
     /// A short description of the error.
     pub why: String,
-    /// Whether the peer is running but blank, because it missed its invitation to the cluster.
+    /// Whether the peer is running but uninitialized, for example because it missed its invitation
+    /// to the cluster.
     pub blank: bool,
 }
 

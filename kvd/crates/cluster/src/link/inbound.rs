@@ -1,5 +1,5 @@
 //! The inbound side of a peer connection. It receives the peer's calls, passes them to a
-//! [`CallHandler`], and sends the responses in opportunistic batches.
+//! [`CallHandler`], and sends the responses, batching those that are ready at the same time.
 
 use super::messages::{self, LinkReceiver, LinkSender};
 use crate::membership::{levels, witness};
@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// A peer is considered gone after between one and two of these intervals without a message. An
-/// active link carries a message every few seconds, and a replaced link is not needed for longer
-/// than this.
+/// Interval of the idle timer. The link is closed after two consecutive ticks without a message, so
+/// the effective timeout is one to two intervals. An active link carries a message every few
+/// seconds, and a replaced link finishes draining within one interval.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
 
 /// Time limit for receiving the rest of the link greeting.
@@ -34,14 +34,15 @@ const CALLS_MAX: usize = 2048;
 /// Maximum concurrent calls on a peer's bulk link.
 const BULK_CALLS_MAX: usize = 256;
 
-/// Maximum concurrent writes coordinated for one peer. Excess writes are rejected rather than
-/// queued, because two nodes that forward to each other could otherwise deadlock.
+/// Maximum number of concurrent writes that this node coordinates on behalf of one peer. Excess
+/// writes are rejected rather than queued, because two nodes that forward writes to each other
+/// could otherwise deadlock.
 const COORDINATED_MAX: usize = 1024;
 
 /// Maximum number of responses in one message.
 const BATCH_RESPONSES_MAX: usize = 64;
 
-/// Size at which a batch of responses is sent without adding more.
+/// Batch size in bytes at which no more responses are added.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 /// Maximum KiB of responses queued for one peer. At the limit, the node stops reading the peer's
@@ -53,9 +54,9 @@ const BULK_RESPONSES_KIB_MAX: usize = 16 * 1024;
 
 /// A handler for calls from peers.
 pub trait CallHandler: Send + Sync + 'static {
-    /// Handles the calls in one message, responding immediately with
-    /// [`InboundConnection::respond`], or with [`InboundConnection::spawn_call`] for calls that
-    /// take time.
+    /// Handles the calls in one message. Fast calls are answered inline with
+    /// [`InboundConnection::respond`], and slow calls run in a task started with
+    /// [`InboundConnection::spawn_call`].
     fn handle_calls(
         &self,
         link: &InboundConnection,
@@ -88,8 +89,8 @@ pub async fn serve_native(
     }
 }
 
-/// Serves one peer link until the peer disconnects or turns out not to be a member. Each link has
-/// its own limits, so load on one never blocks the other.
+/// Serves one peer link until the peer disconnects or is rejected as a non-member. The request link
+/// and the bulk link have separate limits, so load on one never blocks the other.
 pub async fn serve(
     node: Arc<Node>,
     handler: Arc<impl CallHandler>,
@@ -182,7 +183,7 @@ async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
 /// A queued response and the memory permit that it holds until it is sent.
 type QueuedResponse = (Answer, OwnedSemaphorePermit);
 
-/// Sends queued responses in opportunistic batches.
+/// Sends queued responses, batching those that are ready at the same time.
 async fn send_responses(
     node: &Node,
     from: Uid,
@@ -238,8 +239,8 @@ pub struct InboundConnection {
 }
 
 impl InboundConnection {
-    /// Validates a link's first message and checks the start that it reports against the peer's
-    /// known starts.
+    /// Validates the first message on a link, and compares the start record in it with the peer's
+    /// latest known start to detect a rollback or lost writes.
     async fn check_first_message(&self, first: &LinkRequest) -> Result<StartCheck, Failure> {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
@@ -247,7 +248,7 @@ impl InboundConnection {
         levels::check_message(&self.node, self.from, &stamp).await?;
         let reported = start_from_wire(stamp.start.as_ref());
         let reported = reported.ok_or_else(|| {
-            errors::not_a_member("the message does not identify the sender's start")
+            errors::not_a_member("the message does not include the sender's start record")
         })?;
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::not_a_member("the sender is not a member"))?;
@@ -260,8 +261,8 @@ impl InboundConnection {
         }
     }
 
-    /// Handles calls until the peer disconnects or restarts. Returns the error if the peer is
-    /// rejected.
+    /// Handles calls until the peer disconnects or restarts. Returns the rejection error if one of
+    /// the peer's messages fails validation.
     async fn receive_calls(
         &self,
         answers: &impl CallHandler,
@@ -356,7 +357,7 @@ impl InboundConnection {
     }
 }
 
-/// Records the end of a peer's call in the slow request log.
+/// Records the completion of a peer's call, and logs the call if it was slow.
 pub fn record_peer_call(
     node: &Node,
     from: Uid,
@@ -385,7 +386,7 @@ async fn queue_response(
     let _ = answers.send((answer, memory)).await; // the link may have closed
 }
 
-/// Checks that a message comes from the member that it names and is addressed to this node.
+/// Checks that a message was sent by the cluster member `from` and is addressed to this node.
 fn check_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {

@@ -81,7 +81,7 @@ impl<M: Message> LinkSender<M> {
         }
     }
 
-    /// Sends the rest of a message whose send was cancelled.
+    /// Flushes the remainder of a partially written message after its send was cancelled.
     pub async fn finish(&mut self) {
         if let Self::Native(writer) = self {
             let _ = writer.flush().await; // the reading side will detect any error
@@ -89,7 +89,7 @@ impl<M: Message> LinkSender<M> {
     }
 }
 
-/// An error in reading from a link.
+/// An error that occurred while reading from a link.
 #[derive(Debug)]
 pub enum FrameError {
     /// The peer rejected the link.
@@ -126,9 +126,9 @@ pub fn split(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, FrameWri
 }
 
 impl FrameReader {
-    /// Reads the link greeting. Returns `false` if the peer uses another protocol. An HTTP/2
-    /// response starts with the same byte, but is longer than the greeting, so this does not block
-    /// on it.
+    /// Reads the link greeting, and returns `false` if the peer uses another protocol. An HTTP/2
+    /// response starts with the same byte as the greeting, but it is longer than the greeting, so
+    /// the read cannot block.
     pub async fn read_greeting(&mut self) -> Result<bool, FrameError> {
         loop {
             match self.buffer.first() {
@@ -174,8 +174,9 @@ impl FrameReader {
         }
     }
 
-    /// Reads more data toward a total of `needed` bytes. Returns `false` at the end of the stream.
-    /// The buffer grows with the bytes actually received, not with the declared length.
+    /// Reads more data into the buffer, which must eventually hold `needed` bytes. Returns `false`
+    /// at the end of the stream. The buffer grows in proportion to the bytes actually received, not
+    /// to the declared frame length.
     async fn fill_buffer(&mut self, needed: usize) -> io::Result<bool> {
         let buffered = self.buffer.len();
         self.buffer.reserve(needed.saturating_sub(buffered).min(buffered).max(READ_BYTES));

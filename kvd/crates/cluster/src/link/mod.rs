@@ -1,8 +1,9 @@
-//! The two connections to every other member: one for requests and one for background work. The first is
-//! always open. The second is opened on demand and closes with the first.
+//! Peer connections. A node has two links to every other member: a request link, which is always
+//! open, and a bulk link for background work. The bulk link is opened on demand and is closed when
+//! the request link fails.
 //!
-//! `connection` is the outbound side, [`inbound`] serves a connection that a peer opened, and
-//! [`messages`] is the framing.
+//! `connection` implements the outbound side, [`inbound`] serves connections opened by peers, and
+//! [`messages`] implements message framing.
 
 mod connection;
 pub mod inbound;
@@ -123,8 +124,8 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Cal
     }
 }
 
-/// Sends calls over `connection` and its replacements. Returns the reason why the last connection
-/// failed, and whether the peer responded on any of them.
+/// Sends calls over `connection`, and over each connection that replaces it, until one fails.
+/// Returns the failure reason and whether the peer ever responded.
 async fn run_link(
     node: &Arc<Node>,
     peer: &Arc<Peer>,

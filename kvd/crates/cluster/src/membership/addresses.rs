@@ -23,7 +23,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 32;
 /// Time limit for one DNS lookup. After a failed lookup, the name keeps its previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The literal IP addresses of members, cached for one cluster snapshot.
+/// The member addresses that are IP literals, cached for one cluster snapshot.
 #[derive(Default)]
 struct LiteralAddresses {
     /// The [`Cluster::digest`] of the snapshot that the addresses came from.
@@ -53,8 +53,8 @@ impl MemberAddresses {
         Arc::new(Self { node, known: Mutex::default(), names: Mutex::default() })
     }
 
-    /// Resolves host names before the node accepts connections. Names that time out are left to
-    /// [`Self::run`], so that a slow DNS server cannot delay startup.
+    /// Resolves members' host names before the node accepts connections. Lookups that time out are
+    /// retried later by [`Self::run`], so that a slow DNS server cannot delay startup.
     pub async fn resolve_at_startup(&self) {
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolve_due()).await;
     }

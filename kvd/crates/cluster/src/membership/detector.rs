@@ -1,10 +1,11 @@
 //! The failure detector. It drives `foca`, an implementation of SWIM (DSN'02): members probe each
 //! other directly and indirectly, gossip the results, and refute false suspicions about themselves.
-//! `kvd_core::membership::liveness` combines that with the state of the direct link.
+//! `kvd_core::membership::liveness` combines the gossip state with the state of the direct peer
+//! link.
 //!
-//! Gossip is sent as calls on the peer links. A packet for a node without a link is dropped, and
-//! later packets repeat its contents. Request routing depends only on the links, never on the
-//! failure detector.
+//! Gossip packets are sent as calls on the peer links. A packet addressed to a node without a link
+//! is dropped, and its contents are retransmitted in later packets. Request routing depends only on
+//! the links, never on the failure detector.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -25,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Interval between checks of the links and of `foca`'s timers.
+/// Interval at which the detector checks the peer links and fires `foca`'s timers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for the response to a gossip packet.
@@ -64,7 +65,7 @@ fn config() -> Config {
 /// A node's failure detector.
 pub struct FailureDetector {
     node: Arc<Node>,
-    /// The protocol state, or `None` while the node is blank.
+    /// The SWIM protocol state, or `None` until the node belongs to a cluster.
     swim: Mutex<Option<Swim>>,
 }
 
@@ -186,8 +187,8 @@ impl FailureDetector {
         }
     }
 
-    /// Replaces the gossip member list with the layout's members. New members need no discovery,
-    /// and former members are no longer probed.
+    /// Replaces the gossip member list with the members in the layout. As a result, new members are
+    /// probed without a discovery phase, and former members are no longer probed.
     fn sync_members(&self, cluster: &Cluster) {
         let node = &self.node;
         let mut swim = lock(&self.swim);
@@ -288,7 +289,7 @@ fn check_peer(
     });
 }
 
-/// Stores the peer's liveness state, and adds an event if it changed between up and down.
+/// Stores the peer's liveness state, and logs an event if the peer changed between up and down.
 fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, linked: bool) {
     if !node.liveness.update(peer.uid, state, linked) {
         return;

@@ -73,8 +73,8 @@ fn to_wire_ids_only(history: &History) -> v1::History {
     }
 }
 
-/// Encodes a partition set with at least `bits` partition bits, so that both sets of a mark have
-/// the same resolution.
+/// Encodes a partition set with at least `bits` partition bits, so that the `synced` and `closed`
+/// sets of a transition mark have the same resolution.
 fn parts_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }
@@ -93,7 +93,8 @@ fn past_to_wire(past: &PastLayout) -> v1::PastLayout {
 pub enum DecodedHistory {
     /// The complete history.
     Complete(History),
-    /// The message refers to these layouts, which are neither included nor known locally.
+    /// The IDs of layouts that the message refers to but that are neither included in it nor known
+    /// locally.
     Missing(Vec<LayoutId>),
 }
 
@@ -102,7 +103,8 @@ pub fn layout_ids(wire: &v1::History) -> BTreeSet<LayoutId> {
     wire.layout_ids.iter().filter_map(|id| wire::layout_id(id)).collect()
 }
 
-/// Decodes a history received from a peer. `have` looks up the layouts that this node already has.
+/// Decodes a history received from a peer. `find_local` looks up a layout that this node already
+/// has.
 ///
 /// # Errors
 /// Returns a description of the problem if the message is malformed.
@@ -223,8 +225,8 @@ mod tests {
         history.layouts().iter().find(|layout| layout.id() == id).cloned()
     }
 
-    /// Returns a history with one layout, and the same history with a layout transition that has
-    /// not started.
+    /// Returns two histories: one with a single layout, and a copy with an added child layout whose
+    /// transition has not started.
     fn before_and_after() -> (History, History) {
         let first = samples::layout(&[1; 5], 1);
         let weightier =

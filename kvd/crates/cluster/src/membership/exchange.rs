@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FACT_CLUSTER: &str = "cluster";
-/// The metadata entry used by older versions, which had only one active layout.
+/// The name of the metadata entry in which older versions stored their single active layout.
 const FACT_LAYOUT: &str = "layout";
 const FACT_HISTORY: &str = "history";
 
@@ -36,15 +36,17 @@ fn layout_entry_name(id: LayoutId) -> String {
     format!("layout {id}")
 }
 
-/// Time limit and polling interval for a change that waits because there are too many active
-/// layouts.
+/// Maximum time that a layout change waits for the number of active layouts to drop below the
+/// limit, and the interval at which it polls.
 const LAYOUT_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Delay before changes are pushed to peers, so that several are sent together.
+/// Delay before history changes are pushed to peers, so that consecutive changes are sent in one
+/// batch.
 const PUSH_DELAY: Duration = Duration::from_millis(20);
 
-/// Restores the cluster state that this node had persisted when it stopped, if any.
+/// Restores the node's persisted cluster state at startup. Does nothing if the node has never
+/// joined a cluster.
 pub fn resume(node: &Arc<Node>) -> Result<(), String> {
     let fact = |name| node.store.node_metadata(name).map_err(|error: StoreError| error.to_string());
     let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(()) };
@@ -146,8 +148,8 @@ pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) {
     }
 }
 
-/// Runs [`exchange_layouts`] on the node runtime, so that other changes that queue behind it do not
-/// wait for the lower-priority client threads.
+/// Runs [`exchange_layouts`] on the node runtime. If the exchange ran on a low-priority client
+/// thread, it would delay the other cluster changes that are queued behind it.
 async fn exchange_on_node_runtime(node: &Arc<Node>, peer: &Arc<Peer>) {
     let (this, peer) = (Arc::clone(node), Arc::clone(peer));
     let exchange = node.run(async move { exchange_layouts(&this, &peer).await });
@@ -184,7 +186,7 @@ async fn push_layouts(
             return Ok(());
         }
     }
-    Err("still lacks layouts that were sent to it".into())
+    Err("is still missing layouts after they were sent to it".into())
 }
 
 fn find_layout(cluster: &Cluster, id: LayoutId) -> Option<Arc<Layout>> {
@@ -301,8 +303,8 @@ pub async fn run_push_loop(node: Arc<Node>) {
     }
 }
 
-/// Exchanges layouts with a peer that reported a newer layout. If this node turns out to have the
-/// newer one, the peer catches up instead.
+/// Exchanges layouts with a peer that reported a layout mismatch. Whichever side has the older
+/// layout catches up.
 pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
     match with.and_then(|uid| cluster.peers.get(&uid)) {
         Some(peer) => exchange_on_node_runtime(node, peer).await,
@@ -310,8 +312,8 @@ pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
     }
 }
 
-/// Fetches a layout from the peer that referred to it, unless it is already known. Returns whether
-/// this node now knows it.
+/// Fetches `layout` from `peer` unless it is already known locally. Returns whether the layout is
+/// known afterward.
 pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
     let knows =
         |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.knows_layout(layout));
@@ -324,8 +326,8 @@ pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool
     knows(node)
 }
 
-/// Commits a child of the newest layout and pushes it to every peer that is up before returning.
-/// `make` builds the child from the current history.
+/// Commits a new layout as a child of the newest layout, and pushes it to every peer that is up
+/// before returning. `build_child` creates the new layout from the current history.
 pub async fn commit(
     node: &Arc<Node>,
     make: impl FnOnce(&History) -> Result<Layout, Failure>,

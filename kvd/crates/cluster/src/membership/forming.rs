@@ -1,4 +1,5 @@
-//! Cluster formation: creating a cluster from blank nodes, and joining one by invitation.
+//! Cluster formation: creating a cluster from uninitialized (blank) nodes, and joining a cluster by
+//! invitation.
 
 use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
@@ -25,7 +26,7 @@ use tonic::transport::Channel;
 /// Time limit for identifying or inviting a blank node.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time that cluster creation waits for links to all members.
+/// Maximum time that cluster creation waits for links to all members to be established.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from blank nodes, which must include this node.
@@ -81,10 +82,10 @@ async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
     }
 }
 
-/// The total and used bytes of a node's disk. A total of zero means that they are unknown.
+/// The total and used bytes of a node's disk. A total of zero means that the usage is unknown.
 pub type DiskUsage = (u64, u64);
 
-/// A blank node that is to become a member.
+/// An uninitialized node that is about to be added to the cluster.
 pub struct Candidate {
     /// The node's entry in the layout.
     pub member: Member,
@@ -94,7 +95,8 @@ pub struct Candidate {
     pub level: feature::Level,
 }
 
-/// Identifies the nodes at these addresses, which must be blank.
+/// Queries the identity of each prospective member. Fails if any of them is unreachable or already
+/// belongs to a cluster.
 pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Candidate>, Failure> {
     let requests = members.iter().map(|member| async move {
         let identity = identify(node, &member.address).await;
@@ -145,7 +147,8 @@ async fn identify(node: &Node, address: &str) -> Result<IdentifyReply, String> {
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }
 
-/// Invites a blank member into the cluster. Returns the reason on failure.
+/// Invites an uninitialized member to join the cluster. On failure, returns a description of the
+/// error.
 pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     let request = AdoptRequest {
@@ -171,7 +174,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     Ok(())
 }
 
-/// Handles an invitation, which makes this blank node a member of the sender's cluster.
+/// Handles an invitation by joining this uninitialized node to the sender's cluster.
 pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
     let malformed = |what| errors::invalid_argument("malformed cluster invitation", what);
     let id = ClusterId::from_slice(&request.cluster_id)

@@ -1,9 +1,10 @@
-//! Spreads the members' protocol levels and activates the highest one they all support. Drives
-//! `kvd_core::membership::feature`.
+//! Propagates each member's supported protocol level, and activates the highest level that all
+//! members support. This module drives `kvd_core::membership::feature`.
 //!
-//! A heartbeat carries its sender's announcement and a digest of all the announcements it knows. When
-//! digests differ, a node exchanges announcements with one such peer at a time, so they also reach
-//! members that have no direct link to their author.
+//! Each heartbeat carries the sender's own announcement and a digest of all announcements that the
+//! sender has received. If the digests differ, the node exchanges announcements with one of the
+//! differing peers per round. Announcements therefore also reach members that have no direct link
+//! to the announcing node.
 
 use crate::node::features::require_admitted;
 use crate::node::peer::Peer;
@@ -17,7 +18,7 @@ use proto::v1::{self, Beat, Stamp, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The minimum interval between two rounds, and therefore between two exchanges.
+/// The minimum interval between rounds. Each round performs at most one announcement exchange.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +39,8 @@ pub fn load(node: &Node) {
     }
 }
 
-/// Exchanges announcements and activates levels until the node stops. Idle while nothing changes.
+/// Exchanges announcements and activates protocol levels until the node stops. The loop sleeps
+/// until an announcement or the layout changes.
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.changes();
     loop {
@@ -56,8 +58,8 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Runs one round of exchange and activation. Returns whether another round is needed even if
-/// nothing changes.
+/// Runs one round of announcement exchange and level activation. Returns `true` if work remains and
+/// another round must follow without waiting for a change.
 async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     let features = &node.features;
     let own = Announcement {
@@ -134,13 +136,14 @@ async fn exchange(node: &Node, peer: &Peer) {
     }
 }
 
-/// Merges a peer's announcements and returns those that this node knows.
+/// Merges a peer's announcements into the local set, and returns the merged set.
 pub fn on_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
     merge(node, theirs);
     known_announcements(node)
 }
 
-/// Records the announcement in a heartbeat from start number `start` of `peer`.
+/// Records the protocol level announcement in a heartbeat from `peer`. `start` is the peer's start
+/// count.
 pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     let announcement = Announcement {
         start,
@@ -154,9 +157,12 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     }
 }
 
-/// Checks the protocol levels of a peer's message, and must succeed before any part of it is
-/// processed. Rejects the message if either side is below the other's active level. Otherwise
-/// persists the sender's active level, because the message may hold data of that level.
+/// Checks the protocol levels in a peer's message. The check must succeed before any part of the
+/// message is processed.
+///
+/// The message is rejected if either node does not support the other's active level. If the
+/// sender's active level is higher, this node first activates and persists that level, because the
+/// message may contain data that requires it.
 pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     let (features, ours) = (&node.features, node.features.active());
     let level = Level::from_wire(stamp.protocol_level);
@@ -176,8 +182,9 @@ pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result
     Ok(())
 }
 
-/// Sets the active level of a blank node that is about to join a cluster. This may lower the level
-/// left by an interrupted earlier attempt, which is safe because a blank node holds no data.
+/// Sets the active protocol level of an uninitialized node that is about to join a cluster. The
+/// level may be lower than one persisted by an interrupted earlier attempt, which is safe because
+/// the node holds no data.
 pub(super) async fn initialize(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
     require_admitted(|| node.name(), node.features.supported, level)?;
     persist(node, move |_| level).await.map(drop)
@@ -230,8 +237,8 @@ fn merge(node: &Node, theirs: &v1::Announcements) {
     }
 }
 
-/// Records an announcement without waiting for the disk, because losing one in a crash can only
-/// delay activation.
+/// Records an announcement and persists it asynchronously. Losing an announcement in a crash only
+/// delays level activation.
 fn record(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
         drop(

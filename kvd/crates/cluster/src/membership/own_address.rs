@@ -41,8 +41,8 @@ impl AddressHistory {
         self
     }
 
-    /// Returns whether the layout's `listed` address is a previous address of the node that is now
-    /// at `own`.
+    /// Returns whether the node has moved: the address `listed` in the layout is one of its
+    /// previous addresses and differs from its current address `own`.
     fn has_moved(&self, own: &str, listed: &str) -> bool {
         own != listed && self.all.iter().any(|address| address == listed)
     }
@@ -81,8 +81,9 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Returns whether this node's layouts match those of a connected peer, or it has no peers.
-/// Otherwise the address may already have been updated in a layout that this node has not seen.
+/// Returns whether this node's layout history matches that of at least one connected peer, or the
+/// node has no peers. If not, a layout that this node has not received may already contain the new
+/// address.
 fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
     let same = |history: u64| history == cluster.digest;
     let mut peers = cluster.peers.values();

@@ -1,5 +1,6 @@
-//! Members act as witnesses of each other's starts, which detects a node restored from an older
-//! copy of its data. Drives `kvd_core::membership::start`.
+//! Rollback detection. Each member persists the start count and WAL position that its peers report,
+//! so it can detect a peer whose data directory was restored from an older copy. This module drives
+//! `kvd_core::membership::start`.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -12,16 +13,16 @@ use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time after startup within which a node may resume its previous incarnation. After that, it has
-/// already coordinated many writes under the new one, and each of those keys would change its actor
-/// twice.
+/// Time after startup within which a node may resume its previous incarnation. Later, resuming is
+/// counterproductive: the node has already coordinated many writes under the new incarnation, and
+/// each affected key would change its actor a second time.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
 fn entry_name(member: Uid) -> String {
     format!("start/{member}")
 }
 
-/// Loads the latest persisted start of a member.
+/// Loads the most recent start record that this node has persisted for `member`.
 pub fn load_start(node: &Node, member: Uid) -> Option<RecordedStart> {
     let fact = node.store.node_metadata(&entry_name(member)).ok()??; // a storage failure stops the node
     let (count, rest) = fact.split_at_checked(8)?;
@@ -41,8 +42,8 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
     stored.map_err(|error| store_failure(&error))
 }
 
-/// Persists the last WAL position that `peer` reported. This is called when its link fails rather
-/// than on every heartbeat, which would cost a sync each time.
+/// Persists the last WAL position that `peer` reported. This is called only when the peer's link
+/// fails, because persisting on every heartbeat would cost an fsync each time.
 pub async fn persist_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
@@ -54,9 +55,9 @@ pub async fn persist_position(node: &Node, peer: &Peer) {
     }
 }
 
-/// Checks the start that `peer` reports in the first message on its link. A newer start is
-/// persisted before responding, because this node could not witness a start that it lost in a
-/// crash.
+/// Compares the start record in the first message from `peer` with the peer's latest known start. A
+/// newer start is persisted before this node responds, so that this node can still detect a
+/// rollback of the peer after a crash.
 pub async fn check_peer_start(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -96,13 +97,13 @@ pub async fn check_peer_start(
     Ok(verdict)
 }
 
-/// Returns whether `reported` is the known start of `peer`. A bulk link never reports a new start,
-/// because it is opened only after the request link is established.
+/// Returns whether `reported` matches the start that is already recorded for `peer`. This must hold
+/// on a bulk link, which is opened only after the request link has recorded the start.
 pub fn is_known_start(peer: &Peer, reported: Start) -> bool {
     check_start(peer.latest_start(), reported) == StartCheck::Known
 }
 
-/// Handles a peer's confirmation that it has seen no later start of this node. Once all peers have
+/// Handles a peer's confirmation that this node has not been rolled back. Once all peers have
 /// confirmed, the node resumes its previous incarnation, provided that it shut down cleanly.
 pub fn on_peer_confirmed(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
@@ -118,8 +119,8 @@ pub fn on_peer_confirmed(node: &Node) {
     }
 }
 
-/// Handles a peer's report that it has seen start number `later` of this node, which means that the
-/// data directory was restored from an older copy.
+/// Handles a peer's report that it has already seen start count `later` for this node. Such a
+/// report means that this node's data directory was restored from an older copy.
 pub async fn on_lost_starts(node: &Arc<Node>, peer_name: &str, later: u64) {
     let reported = node.identity.start().count;
     if reported > later {
@@ -149,9 +150,9 @@ pub async fn on_lost_starts(node: &Arc<Node>, peer_name: &str, later: u64) {
     }
 }
 
-/// Handles a peer's report that this node once had more of the WAL than it recovered. Either the
-/// data directory was restored from a copy taken while the node was running, or the end of the WAL
-/// was lost.
+/// Handles a peer's report that this node previously reached a later WAL position than it recovered
+/// at startup. Either the data directory was restored from a copy taken while the node was running,
+/// or the tail of the WAL was lost.
 pub async fn on_lost_data(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {

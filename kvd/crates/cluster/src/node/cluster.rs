@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 pub struct Cluster {
     /// The cluster ID.
     pub id: ClusterId,
-    /// Authenticates causal contexts with the cluster ID and secret.
+    /// The sealer that authenticates causal contexts with the cluster ID and secret.
     pub sealer: ContextSealer,
     /// The cluster secret, which is sent to nodes that join.
     pub secret: [u8; 16],
@@ -31,13 +31,13 @@ pub struct Cluster {
     pub peers: BTreeMap<Uid, Arc<Peer>>,
 }
 
-/// The layouts that a write's coordinator knew about when it chose the replicas.
+/// The layouts that a write's coordinator used to choose the replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownLayouts {
     /// The ID of the newest layout.
     pub newest: LayoutId,
-    /// The layouts that introduced the replica sets that the write is sent to. Empty unless a
-    /// layout transition is in progress.
+    /// The IDs of the layouts that introduced each of the write's target replica sets. Empty unless
+    /// a layout transition is in progress.
     pub sets: Arc<[LayoutId]>,
 }
 
@@ -68,14 +68,15 @@ impl Cluster {
         self.peers.get(&uid).is_none_or(|peer| peer.is_usable())
     }
 
-    /// Determines whether a coordinator with the layouts in `known` knows every replica of `key`
-    /// that this node knows.
+    /// Checks whether a coordinator that used the layouts in `known` has targeted every replica of
+    /// `key` in this node's layout history.
     pub fn covers(&self, key: &Key, known: &KnownLayouts) -> Coverage {
         self.history.check_write((known.newest, &known.sets), key.keyspace(), key.token())
     }
 }
 
-/// Holds the current cluster snapshot and notifies subscribers when it changes.
+/// The holder of the current cluster snapshot, which notifies subscribers when the snapshot
+/// changes.
 pub struct Layouts {
     cluster: ArcSwapOption<Cluster>,
     changes: watch::Sender<()>,
@@ -83,7 +84,7 @@ pub struct Layouts {
     pub changing: tokio::sync::Mutex<()>,
     /// Notified when the history has changes that have not been pushed to the peers.
     pub push_needed: Notify,
-    /// The peers that report that this node was removed.
+    /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
 }
 
@@ -100,7 +101,7 @@ impl Default for Layouts {
 }
 
 impl Layouts {
-    /// Returns the current snapshot, or `None` if the node is blank.
+    /// Returns the current snapshot, or `None` if the node does not belong to a cluster yet.
     pub fn cluster(&self) -> Option<Arc<Cluster>> {
         self.cluster.load_full()
     }
@@ -129,7 +130,7 @@ impl Layouts {
         }
     }
 
-    /// Returns the peers that report that this node was removed.
+    /// Returns the peers that have reported that this node was removed from the cluster.
     pub fn removed_by(&self) -> BTreeSet<Uid> {
         self.removed_by.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

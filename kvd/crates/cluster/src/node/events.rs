@@ -5,8 +5,8 @@ use proto::v1::{Event, Level};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-/// The log target for events. Events concern every subsystem, so a filter for this crate must not
-/// hide them.
+/// The `tracing` target for events. It differs from this crate's name because events come from
+/// every subsystem and must not be hidden by a log filter for this crate.
 const LOG_TARGET: &str = "kvd::telemetry";
 
 /// The maximum number of events that a node keeps. The oldest event is dropped first.

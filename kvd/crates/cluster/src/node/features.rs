@@ -1,5 +1,5 @@
-//! The protocol levels that a node knows of: its own, its peers', and the cluster's active level.
-//! `membership::levels` keeps them current.
+//! Protocol level state: this node's supported level, its peers' supported levels, and the
+//! cluster's active level. `membership::levels` keeps the state up to date.
 
 use super::cluster::Cluster;
 use kvd_core::id::Uid;
@@ -12,20 +12,21 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// The maximum number of nodes that an error message names.
+/// The maximum number of nodes listed in an error message.
 const NAMED_MAX: usize = 16;
 
 const FACT_TYPED_COUNTERS: &str = "typed_counters_since";
 
-/// The state behind a node's feature gates.
+/// The protocol level state that determines which features a node may use.
 pub struct Features {
-    /// The level this node announces: that of its build, or `--protocol-level-max` if that is lower.
+    /// The protocol level that this node announces. It is the highest level that the build
+    /// supports, capped by `--protocol-level-max`.
     pub supported: Level,
     /// Notified when an announcement changes or a peer's digest differs.
     pub changed: Notify,
     active: AtomicU32,
-    /// The lowest level among the members. This and `digest` are cached from `known` for the
-    /// request path and for heartbeats.
+    /// The lowest protocol level that any member supports. Like `digest`, it is cached from `known`
+    /// so that requests and heartbeats can read it without locking.
     lowest: AtomicU32,
     digest: AtomicU64,
     known: Mutex<Announcements>,
@@ -56,14 +57,15 @@ impl Features {
         self.active.store(level.0, Ordering::Release);
     }
 
-    /// Returns when this node first used typed counters, in Unix milliseconds, or `u64::MAX` if it
-    /// has not yet. An integer value older than that may be part of a counter.
+    /// Returns the time at which typed counters were enabled on this node, in Unix milliseconds, or
+    /// `u64::MAX` if they are not enabled. An integer value written before that time may be part of
+    /// a counter.
     pub fn typed_counters_since_ms(&self) -> u64 {
         self.typed_counters_since_ms.load(Ordering::Relaxed)
     }
 
-    /// Loads the time at which typed counters were first used, or records it if the active level
-    /// has just enabled them.
+    /// Loads the time at which typed counters were enabled. If the active level has just enabled
+    /// them, persists the current time instead.
     pub fn record_typed_counters(&self, store: &Store) {
         if self.active() < Feature::ObjectMetadata.level() {
             return;
@@ -88,8 +90,8 @@ impl Features {
         self.digest.load(Ordering::Relaxed)
     }
 
-    /// Records a member's announcement unless a later one is known. `save` is called under the lock, so
-    /// that announcements are persisted in order.
+    /// Records a member's announcement unless a newer one is already recorded. `save` is called
+    /// under the lock, so that announcements are persisted in order.
     pub fn record(
         &self,
         member: Uid,
@@ -113,7 +115,7 @@ impl Features {
         self.lock().clone()
     }
 
-    /// Returns the announcement from a peer's latest known start.
+    /// Returns the announcement that a peer made during its latest known start.
     pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
         let last_start = cluster.peers.get(&peer)?.latest_start().map_or(0, |start| start.count);
         self.lock().current(peer, last_start).cloned()
@@ -131,7 +133,8 @@ impl Features {
         (lowest, former)
     }
 
-    /// Returns the error for a feature that is not usable yet. It names the members to upgrade.
+    /// Returns the error for a feature that cannot be used yet. The error lists the members that
+    /// must be upgraded.
     pub fn unavailable_error(&self, cluster: &Cluster, me: Uid, feature: Feature) -> Failure {
         let needed = feature.level();
         let levels = self.peer_levels(cluster).chain([(me, self.supported)]);
@@ -162,7 +165,8 @@ impl Features {
     }
 }
 
-/// Fails unless the node `name`, at level `supported`, may take part in a cluster at level `active`.
+/// Returns an error unless the node `name`, which supports protocol level `supported`, can take
+/// part in a cluster whose active level is `active`.
 pub fn require_admitted(
     name: impl FnOnce() -> String,
     supported: Level,

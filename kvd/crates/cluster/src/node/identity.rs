@@ -5,7 +5,8 @@ use kvd_core::membership::start::Start;
 use kvd_storage::identity::DataDirectory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A node's data directory and its current start, which is included in every peer message.
+/// A node's data directory and its current start record. The start record is included in every peer
+/// message.
 pub struct Identity {
     directory: Mutex<DataDirectory>,
     start: ArcSwap<Start>,
@@ -17,7 +18,7 @@ impl Identity {
         Self { start: ArcSwap::from_pointee(directory.start()), directory: Mutex::new(directory) }
     }
 
-    /// Returns the current start, as reported to the other members.
+    /// Returns the start record (start count and incarnation) that this node reports to its peers.
     pub fn start(&self) -> Start {
         **self.start.load()
     }
@@ -27,7 +28,7 @@ impl Identity {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refreshes the cached start after `directory` has changed.
+    /// Refreshes the cached start record after `directory` has changed.
     pub fn refresh_start(&self, directory: &DataDirectory) {
         self.start.store(Arc::new(directory.start()));
     }

@@ -12,8 +12,9 @@ use tokio::sync::{Mutex, MutexGuard};
 /// in each stripe.
 const LOCK_STRIPES: usize = 16_384;
 
-/// The last decision made under a lock, with the promises already obtained for the next ballot.
-/// Unless another proposer intervenes, the next proposal can skip the prepare phase.
+/// The most recent Paxos decision made under a key lock, together with the promises already
+/// obtained for the next ballot. Unless another proposer intervenes, the next proposal can skip the
+/// prepare phase.
 #[derive(Clone, Debug)]
 pub struct LastDecision {
     /// The key that the decision applies to.
@@ -22,17 +23,18 @@ pub struct LastDecision {
     pub decided: Register,
     /// The ballot that has been promised for the next proposal.
     pub next: Ballot,
-    /// The replicas that promised, each with its start count at the time.
+    /// The replicas that promised the next ballot, each mapped to its start count at the time of
+    /// the promise.
     pub promises: BTreeMap<kvd_core::id::Uid, u64>,
-    /// The layouts that the proposer knew about.
+    /// The layouts that the proposer used to choose the replicas.
     pub known: KnownLayouts,
 }
 
-/// Striped locks that cover all keys.
+/// Striped per-key locks. Each key's token selects its stripe.
 #[derive(Debug)]
 pub struct KeyLocks(Vec<Mutex<Option<Box<LastDecision>>>>);
 
-/// A held key lock, with the last decision cached in its stripe.
+/// A guard for a key lock, which gives access to the last decision cached in the lock's stripe.
 pub type KeyGuard<'a> = MutexGuard<'a, Option<Box<LastDecision>>>;
 
 impl Default for KeyLocks {

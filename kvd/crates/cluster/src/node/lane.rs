@@ -18,8 +18,8 @@ pub const BATCH_CALLS_MAX: usize = 64;
 /// The traffic class of a call, which selects its queue and connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// Latency-sensitive calls: client requests, heartbeats, gossip and admin queries. Their
-    /// results determine whether the peer is usable and how fast it is.
+    /// Latency-sensitive calls: client requests, heartbeats, gossip and admin queries. Calls on
+    /// this lane determine the peer's health and measured latency.
     Requests,
     /// Background calls: repair, hinted handoff and tombstone collection. They do not affect the
     /// peer's health or latency.
@@ -35,8 +35,8 @@ struct LaneLimits {
     kib: usize,
     /// Maximum number of sent calls awaiting a response. Further calls fail.
     pending: usize,
-    /// Whether a call waits when the `calls` or `kib` limit is reached, instead of failing
-    /// immediately as if the peer were down.
+    /// Whether a call waits for capacity when the `calls` or `kib` limit is reached. Otherwise, the
+    /// call fails immediately.
     waits: bool,
 }
 
@@ -65,8 +65,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns whether the replica's copy is corrupt, so that it does not count toward quorums and
-    /// needs repair.
+    /// Returns whether the error reports a corrupt copy. A corrupt copy does not count toward
+    /// quorums and must be repaired.
     pub fn is_corrupt_copy(&self) -> bool {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
@@ -80,7 +80,7 @@ impl CallError {
         }
     }
 
-    /// Returns a short description for the per-replica results.
+    /// Returns a short description of the error, for use in per-replica results.
     pub fn text(&self) -> String {
         match self {
             Self::NotSent(why) | Self::Lost(why) => why.clone(),
@@ -123,7 +123,7 @@ pub struct CallReceiver {
     wakeup: Arc<Wakeup>,
 }
 
-/// Wakes the link when calls have been queued.
+/// A notifier that wakes the link task when calls have been queued.
 #[derive(Debug, Default)]
 struct Wakeup {
     link: Notify,
@@ -132,9 +132,9 @@ struct Wakeup {
 }
 
 impl Wakeup {
-    /// Wakes the link after a call was queued. A client thread first runs the other ready requests,
-    /// because the link's thread has a higher priority and would otherwise preempt it to send one
-    /// message per call.
+    /// Wakes the link task after a call was queued. On a client thread, the wakeup is deferred
+    /// until the other ready requests have run. Otherwise the higher-priority link thread would
+    /// preempt the client thread and send each call in its own message.
     fn after_call(self: &Arc<Self>) {
         if !threads::is_client_thread() {
             return self.link.notify_one();
@@ -191,7 +191,8 @@ impl CallQueue {
         }
     }
 
-    /// Enqueues a call if there is capacity now, and returns the channel for its response.
+    /// Enqueues a call without waiting, and returns the channel for its response. Returns `None` if
+    /// the lane is full.
     fn try_enqueue(
         &self,
         body: call::Body,
@@ -247,8 +248,8 @@ impl CallReceiver {
         }
     }
 
-    /// Returns the next call of the current batch, which has at most [`BATCH_CALLS_MAX`] calls.
-    /// Calls that a failed link did not take remain for the next link.
+    /// Returns the next call in the current batch, which holds at most [`BATCH_CALLS_MAX`] calls.
+    /// If the link fails, the remaining calls stay queued for the next link.
     pub fn take(&mut self) -> Option<OutgoingCall> {
         self.batch.pop_front()
     }
@@ -330,7 +331,8 @@ impl PendingCalls {
         let _ = call.reply.send(outcome); // the caller may have been cancelled
     }
 
-    /// Removes the calls whose callers have stopped waiting, and returns a summary.
+    /// Removes the calls whose callers are no longer waiting, and returns a summary of the pending
+    /// and timed-out calls.
     pub fn prune(&self) -> PendingSummary {
         let (now, mut expired) = (clock::now(), None);
         let mut pending = lock(&self.pending);

@@ -5,18 +5,19 @@ use kvd_runtime::clock;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A peer is considered busy if its latency exceeds its best latency by this factor.
+/// A peer is considered busy if its average latency exceeds its baseline (lowest) latency by this
+/// factor.
 const BUSY_FACTOR: u64 = 4;
 
-/// Lower bound on the baseline latency for the busy check, because a merge has to wait for the
-/// disk.
+/// Lower bound on the baseline latency used by the busy check. The bound accounts for writes, which
+/// must wait for a disk sync.
 const BASELINE_MIN_US: u64 = 10_000;
 
-/// Age after which the latest sample no longer indicates whether the peer is busy.
+/// Maximum age of the latest latency sample for it to be used by the busy check.
 const BUSY_SAMPLE_TTL: Duration = Duration::from_secs(1);
 
-/// Age after which a peer's latency is treated as unknown. A slow peer is avoided, so it would
-/// otherwise never get a request that shows it has recovered.
+/// Age after which a peer's average latency expires. Requests avoid slow peers, so without expiry a
+/// slow peer would never receive the requests that would show its recovery.
 const AVERAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Round-trip statistics for requests to one peer.
@@ -51,7 +52,7 @@ impl Latency {
         lock(&self.stats).fresh_us(clock::now())
     }
 
-    /// Returns whether recent requests took much longer than the peer's best latency.
+    /// Returns whether the peer's recent average latency is well above its baseline.
     pub(super) fn is_busy(&self) -> bool {
         lock(&self.stats).is_busy(clock::now())
     }

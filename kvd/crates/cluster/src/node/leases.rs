@@ -1,5 +1,6 @@
-//! Deadlines of the values with a TTL in linearizable keyspaces. A node measures each lease on its
-//! monotonic clock from the moment it first saw the lease, so a deadline can be late but never early.
+//! Lease deadlines for values with a TTL in linearizable keyspaces. A node measures each lease on
+//! its own monotonic clock, starting when it first saw the lease. A lease can therefore expire
+//! late, but never early.
 
 use kvd_core::key::Key;
 use kvd_core::paxos::{Ballot, Lease, Register};
@@ -10,7 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of tracked leases. Any others are found later by a scan of the expiry index.
+/// Maximum number of leases tracked in memory. Additional leases are discovered later by scanning
+/// the expiry index.
 const LEASES_MAX: usize = 100_000;
 
 /// The local deadline of a lease.
@@ -20,16 +22,17 @@ pub struct Deadline {
     pub origin: Dot,
     /// The time at which the lease expires.
     pub expires_at: Instant,
-    /// The ballot of the newest state that had this lease.
+    /// The ballot of the newest register state that carried this lease.
     ballot: Ballot,
 }
 
-/// The leases that a node tracks.
+/// The lease deadlines that a node tracks, by key.
 #[derive(Debug, Default)]
 pub struct Leases(Mutex<BTreeMap<Key, Deadline>>);
 
 impl Leases {
-    /// Records a state of a key that this node received at `seen`.
+    /// Updates the lease deadline of `key` from a register state that this node received at time
+    /// `seen`.
     pub fn record(&self, key: &Key, register: &Register, seen: Instant) {
         let (lease, ballot) = (register.lease(), register.accepted_ballot());
         let mut leases = self.lock();
@@ -47,8 +50,8 @@ impl Leases {
         }
     }
 
-    /// Records a copy from another replica, so that a replica outside the write's majority can take
-    /// over the lease without restarting it.
+    /// Updates the lease deadline from a copy received from another replica. This lets a replica
+    /// that was not in the write's quorum take over the lease without restarting its TTL.
     pub fn record_copy(&self, key: &Key, copy: &Object) {
         if key.keyspace().is_linearizable() {
             self.record(key, &Register::from_object(copy.clone()), clock::now());
@@ -63,7 +66,7 @@ impl Leases {
         expired.map(|(key, deadline)| (key.clone(), *deadline)).collect()
     }
 
-    /// Returns the origin of a key's lease, if the lease has expired.
+    /// Returns the dot of the write that started the lease on `key`, if that lease has expired.
     pub fn expired_origin(&self, key: &Key) -> Option<Dot> {
         self.lock().get(key).filter(|it| it.expires_at <= clock::now()).map(|it| it.origin)
     }

@@ -1,5 +1,5 @@
-//! The liveness state of each peer, as determined by the failure detector. Request routing does not
-//! use it, and depends only on the links.
+//! The liveness state of each peer, as determined by the failure detector. Request routing ignores
+//! this state and depends only on the peer links.
 
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 pub struct PeerLiveness {
     /// The liveness state, such as up, suspect or down.
     pub state: State,
-    /// The time of the last state change, ignoring suspicion, in Unix milliseconds. Used only for
-    /// display.
+    /// The time of the last state change in Unix milliseconds, not counting transitions between up
+    /// and suspect. It is used only for display.
     pub since_ms: u64,
     /// The time of the last state change on the monotonic clock, used for decisions.
     since: Instant,
@@ -55,8 +55,8 @@ impl LivenessTable {
         }
     }
 
-    /// Sets a member's state. Returns whether it changed, ignoring transitions into and out of
-    /// suspicion.
+    /// Sets a member's liveness state. Returns whether the state changed, treating suspect as
+    /// equivalent to up.
     pub fn update(&self, uid: Uid, state: State, linked: bool) -> bool {
         let mut table = self.lock();
         let liveness = table.entry(uid).or_insert_with(PeerLiveness::unknown);
@@ -69,9 +69,9 @@ impl LivenessTable {
         has_changed
     }
 
-    /// Returns the states to report to peers. `is_linked` supplies the current link state rather
-    /// than the one from the last check, because a rolling restart waits for the links of the
-    /// previously restarted node.
+    /// Returns the liveness states in wire form, for reporting to peers. `is_linked` supplies the
+    /// current link state instead of the cached one, because a rolling restart waits until the
+    /// previously restarted node has reconnected.
     pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
         let liveness = |(uid, liveness): (&Uid, &PeerLiveness)| v1::Opinion {
             uid: uid.to_bytes().to_vec().into(),

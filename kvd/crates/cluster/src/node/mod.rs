@@ -51,13 +51,14 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(2);
 /// The maximum timeout that a request can specify.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// The state of one node, which is either a cluster member or blank and waiting to join a cluster.
+/// The state of one node, which is either a cluster member or an uninitialized (blank) node that is
+/// waiting to join a cluster.
 pub struct Node {
     /// The node's UID, generated when its data directory was created.
     pub uid: Uid,
     /// The address that the node advertises to its peers.
     pub address: String,
-    /// The node's data directory and its current start.
+    /// The node's data directory and the record of its current start.
     pub identity: Identity,
     /// The local storage engine.
     pub store: Store,
@@ -81,7 +82,8 @@ pub struct Node {
     pub key_locks: KeyLocks,
     /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Leases,
-    /// Whether the node has stored a copy of a key that it is not a replica of, and must drop it.
+    /// Whether the node stores a key for which it is not a replica. Such stray copies must
+    /// eventually be dropped.
     pub has_stray: AtomicBool,
     /// The node's start time, in Unix milliseconds and on the monotonic clock.
     pub started_at_ms: u64,
@@ -94,8 +96,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node on `store`. The node is blank until it joins or resumes a cluster. Peer
-    /// traffic runs on the runtime that calls this function.
+    /// Creates a node on `store`. The node is uninitialized until it joins a cluster or restores
+    /// its persisted cluster state. Peer traffic runs on the runtime that calls this function.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -132,12 +134,14 @@ impl Node {
         })
     }
 
-    /// Returns the current cluster snapshot, or an error if the node is blank.
+    /// Returns the current cluster snapshot, or an error if the node does not belong to a cluster
+    /// yet.
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
         self.layouts.cluster().ok_or_else(errors::not_initialized)
     }
 
-    /// Returns the node's name in the cluster, or its address if it is blank.
+    /// Returns the node's name in the cluster, or its address if it does not belong to a cluster
+    /// yet.
     pub fn name(&self) -> String {
         let name = self.layouts.cluster().map(|cluster| cluster.name_of(self.uid));
         name.unwrap_or_else(|| self.address.clone())
@@ -154,14 +158,14 @@ impl Node {
         self.cluster().is_ok_and(|cluster| cluster.layout.member(self.uid).is_none())
     }
 
-    /// Returns whether `feature` may be used. This is cheap enough for the request path. Once it
-    /// has returned true for a feature above [`Level::UNANNOUNCED`], it always will, even after a
-    /// restart.
+    /// Returns whether `feature` may be used. The check is cheap enough for the request path. A
+    /// feature above [`Level::UNANNOUNCED`] stays enabled once it is enabled, even across restarts.
     pub fn has_feature(&self, feature: Feature) -> bool {
         feature.level() <= self.features.usable()
     }
 
-    /// Fails unless `feature` may be used. The error names the nodes to upgrade.
+    /// Returns an error unless `feature` may be used. The error lists the nodes that must be
+    /// upgraded.
     pub fn require_feature(&self, feature: Feature) -> Result<(), Failure> {
         match self.has_feature(feature) {
             true => Ok(()),
@@ -204,8 +208,8 @@ impl Node {
         }
     }
 
-    /// Sets the callback behind [`Self::status`], which collects statistics from subsystems that
-    /// this crate does not know about.
+    /// Sets the callback that [`Self::status`] uses to collect statistics from subsystems outside
+    /// this crate.
     pub fn set_status(&self, status: impl Fn() -> NodeStats + Send + Sync + 'static) {
         let _ = self.status.set(Box::new(status)); // called only once, at startup
     }
@@ -231,9 +235,9 @@ impl Node {
         trace::spawn(&self.threads, work.boxed())
     }
 
-    /// Spawns `task` like [`Self::spawn`], but on the caller's runtime, so that work that continues
-    /// after a client's response stays on the client threads. A panic ends only the task: see
-    /// [`panics`].
+    /// Spawns `task` like [`Self::spawn`], but on the caller's runtime. Background work for a
+    /// client request therefore stays on the client threads. A panic terminates only the task (see
+    /// [`panics`]).
     pub fn spawn_on_current(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_on_current_boxed(Box::pin(task));
     }

@@ -17,10 +17,11 @@ use tokio_util::sync::CancellationToken;
 /// Time for which the statistics in a peer's heartbeat remain valid.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(5);
 
-/// Time for which a member that has never been connected is considered new rather than down.
+/// Grace period during which a member that has never been connected is considered new rather than
+/// down.
 const NEW_MEMBER_GRACE: Duration = Duration::from_secs(5);
 
-/// The state of a peer as seen through its link. Liveness is tracked separately in
+/// The health of the connection to a peer. The failure detector's view is tracked separately in
 /// [`super::liveness`].
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
@@ -48,12 +49,13 @@ pub struct Peer {
     pub uid: Uid,
     /// The peer's address.
     pub address: String,
-    /// The peer's latest start as persisted on this node. The lock is held while a newer one is
-    /// being written.
+    /// The peer's latest start record, as persisted on this node. The lock is held while a newer
+    /// record is being written.
     pub start: tokio::sync::Mutex<Option<RecordedStart>>,
-    /// The peer's latest start, with the most recent WAL position that it has reported.
+    /// The peer's latest start record, updated in memory with the most recent WAL position that the
+    /// peer reported.
     latest_start: Mutex<Option<RecordedStart>>,
-    /// Whether the peer has confirmed that it saw no later start of this node.
+    /// Whether the peer has confirmed that this node has not been rolled back to an earlier start.
     confirmed: AtomicBool,
     requests: CallQueue,
     bulk: CallQueue,
@@ -62,8 +64,8 @@ pub struct Peer {
     usable: AtomicBool,
     /// Whether a request to the peer was hedged and the peer has not responded since.
     late: AtomicBool,
-    /// The latency of all calls that clients wait for, and of reads alone, which do not wait for a
-    /// disk sync.
+    /// The latency of all calls that clients wait for. `reads` tracks read calls separately,
+    /// because they do not wait for a disk sync.
     latency: Latency,
     reads: Latency,
     /// Notified when the peer connects to this node, which cancels the reconnect backoff.
@@ -74,7 +76,8 @@ pub struct Peer {
     pub retired: CancellationToken,
     /// Whether a layout exchange with the peer is in progress.
     pub exchanging: AtomicBool,
-    /// When this node learned of the member, and whether it has been connected at any time since.
+    /// The time at which this node learned of the member. `ever_usable` records whether the member
+    /// has been connected since.
     created_at: Instant,
     ever_usable: AtomicBool,
     /// The digest of the layout history that the peer last reported, or 0 if it has reported none.
@@ -85,7 +88,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer at `address`, with its last persisted start.
+    /// Creates a peer at `address`. `start` is the peer's last persisted start record.
     pub fn new(uid: Uid, address: String, start: Option<RecordedStart>) -> Arc<Self> {
         let (to_requests, requests) = CallQueue::new(Lane::Requests);
         let (to_bulk, bulk) = CallQueue::new(Lane::Bulk);
@@ -119,7 +122,7 @@ impl Peer {
         })
     }
 
-    /// Takes the receivers of the peer's lanes. Only the first call returns them.
+    /// Takes the receivers of the peer's lanes. Returns `None` if they have already been taken.
     pub fn take_receivers(&self) -> Option<LaneReceivers> {
         lock(&self.receivers).take()
     }
@@ -167,8 +170,8 @@ impl Peer {
         self.is_usable() && !self.is_full()
     }
 
-    /// Returns the statistics from the peer's last heartbeat and their time in Unix milliseconds,
-    /// if they are recent.
+    /// Returns the statistics from the peer's last heartbeat and the time at which it was received,
+    /// in Unix milliseconds. Returns `None` if the heartbeat is stale.
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
@@ -208,17 +211,18 @@ impl Peer {
         if health.why.is_empty() { "is not responding".into() } else { health.why.clone() }
     }
 
-    /// Returns the peer's latest known start and WAL position.
+    /// Returns the peer's latest known start record, including its last reported WAL position.
     pub fn latest_start(&self) -> Option<RecordedStart> {
         *lock(&self.latest_start)
     }
 
-    /// Records a new start of the peer.
+    /// Records that the peer has restarted.
     pub fn record_start(&self, start: RecordedStart) {
         *lock(&self.latest_start) = Some(start);
     }
 
-    /// Records the WAL position that the peer reported for start number `count`.
+    /// Records the WAL position that the peer reported, provided that `count` is its current start
+    /// count.
     pub fn record_wal_position(&self, count: u64, position: u64) {
         if let Some(seen) = &mut *lock(&self.latest_start)
             && seen.count == count
@@ -227,13 +231,14 @@ impl Peer {
         }
     }
 
-    /// Returns whether the peer has confirmed that it saw no later start of this node.
+    /// Returns whether the peer has confirmed that this node has not been rolled back to an earlier
+    /// start.
     pub fn has_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// Records that the peer saw no later start of this node. Returns whether that was already
-    /// recorded.
+    /// Records the peer's confirmation that this node has not been rolled back. Returns `true` if
+    /// the peer had already confirmed.
     pub fn mark_confirmed(&self) -> bool {
         self.confirmed.swap(true, Ordering::AcqRel)
     }
@@ -333,8 +338,7 @@ impl Peer {
         outcome
     }
 
-    /// Returns whether the peer has only just become a member and its first link is still being
-    /// established.
+    /// Returns whether the peer joined recently and its first link has not been established yet.
     pub fn is_new(&self) -> bool {
         !self.ever_usable.load(Ordering::Relaxed) && self.created_at.elapsed() < NEW_MEMBER_GRACE
     }
@@ -358,7 +362,8 @@ impl Peer {
         }
     }
 
-    /// Marks the peer as unusable after `silent` without a response, until it next sends a message.
+    /// Marks the peer as unusable because it has not responded for the duration `silent`. The peer
+    /// becomes usable again when it next sends a message.
     pub fn mark_silent(&self, silent: Duration) {
         if self.usable.swap(false, Ordering::Relaxed) {
             lock(&self.health).why = format!("did not respond for {} ms", silent.as_millis());

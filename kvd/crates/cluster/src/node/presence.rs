@@ -1,4 +1,5 @@
-//! Summarizes which members are up, according to this node, and the status that they last reported.
+//! Queries for this node's view of which members are up, and for the status that each member last
+//! reported.
 
 use super::liveness::state_to_wire;
 use super::peer::Peer;
@@ -27,8 +28,8 @@ pub fn up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     cluster.history.members().iter().map(|member| member.uid).filter(is_up).collect()
 }
 
-/// Classifies the nodes in `up` by their last reported status: read eligibility, full disk and
-/// draining.
+/// Groups the nodes in `up` by their last reported status: whether they count toward read quorums,
+/// have a full disk, or are drained.
 pub fn member_status(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> NodeStates {
     let select = |own: bool, reported: fn(&Peer) -> bool| {
         let matches_status = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| reported(peer));

@@ -1,5 +1,5 @@
-//! Tracks whether this node's copies count toward read quorums. After data loss they do not, until
-//! the node is in sync again.
+//! Tracks whether this node's copies count toward read quorums. After data loss, the node is
+//! excluded from read quorums until it is in sync again.
 
 use kvd_runtime::clock;
 use kvd_storage::identity::DataDirectory;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Whether a node's copies count toward read quorums.
+/// The state that records whether a node's copies count toward read quorums.
 #[derive(Debug)]
 pub struct ReadEligibility {
     eligible: AtomicBool,

@@ -57,8 +57,9 @@ impl Security {
         Dial { tls, from: self.source_address_for(address) }
     }
 
-    /// Returns the source address for a connection to `address`. The operating system chooses if
-    /// `address` belongs to another address family, or is a host name and so might.
+    /// Returns the source address for a connection to `address`. Returns `None`, which lets the
+    /// operating system choose, if `address` is in a different address family or is a host name
+    /// whose family is unknown.
     fn source_address_for(&self, address: &str) -> Option<IpAddr> {
         let to: SocketAddr = address.parse().ok()?;
         self.outgoing.filter(|from| from.is_ipv4() == to.is_ipv4())

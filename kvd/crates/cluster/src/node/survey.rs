@@ -8,9 +8,9 @@ use kvd_runtime::clock;
 use proto::v1::{answer, call};
 use std::sync::Arc;
 
-/// Sends a call to the member called `named`, or to all members if it is empty, including leaving
-/// members that still hold data. `local` produces this node's response. Returns each member's
-/// response or error text, sorted by name.
+/// Sends a call to the member named `name`, or to all members if `name` is empty. Leaving members
+/// are included while they still hold data. `local` produces this node's own response. Returns each
+/// member's response or error message, sorted by member name.
 pub async fn call_members<T>(
     node: &Arc<Node>,
     named: &str,

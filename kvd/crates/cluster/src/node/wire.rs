@@ -1,4 +1,4 @@
-//! Conversions between internal types and the protobuf types that several messages share.
+//! Conversions between internal types and the protobuf types that are used in several messages.
 
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
@@ -14,8 +14,8 @@ pub fn version() -> String {
     env!("CARGO_PKG_VERSION").to_owned()
 }
 
-/// Builds a key from a peer's keyspace ID and key bytes. The keyspace may not be known to this node
-/// yet.
+/// Builds a key from the keyspace ID and key bytes in a peer's call. The keyspace is not looked up,
+/// because this node may not know of it yet.
 pub fn key_from_peer(keyspace: u64, key: Bytes) -> Result<Key, Failure> {
     Key::new(KeyspaceId(keyspace), key).map_err(|error| errors::invalid_key(&error))
 }
@@ -30,20 +30,20 @@ pub fn layout_ref(layout: &Layout) -> LayoutRef {
     LayoutRef { id: layout.id().to_bytes().to_vec().into(), depth: layout.depth() }
 }
 
-/// Converts a node's start to its wire form.
+/// Converts a node's start record to its wire form.
 pub fn start_to_wire(start: Start) -> NodeStart {
     let Start { count, incarnation, recovered, knows_loss } = start;
     NodeStart { count, incarnation: incarnation.to_bytes().to_vec().into(), recovered, knows_loss }
 }
 
-/// Parses a node's start. Returns `None` if it is absent or malformed.
+/// Decodes a node's start record. Returns `None` if the record is absent or malformed.
 pub fn start_from_wire(start: Option<&NodeStart>) -> Option<Start> {
     let NodeStart { count, incarnation, recovered, knows_loss } = start?;
     let incarnation = Incarnation::from_slice(incarnation)?;
     Some(Start { count: *count, incarnation, recovered: *recovered, knows_loss: *knows_loss })
 }
 
-/// Returns whether two messages from a node report the same start.
+/// Returns whether two start records have the same start count and incarnation.
 pub fn is_same_start(start: Option<&NodeStart>, other: Option<&NodeStart>) -> bool {
     let name = |start: &NodeStart| (start.count, start.incarnation.clone());
     start.map(name) == other.map(name)

@@ -1,5 +1,5 @@
-//! The Paxos acceptor: sends prepare and accept requests to a replica, local or remote, and handles
-//! those that peers send.
+//! The Paxos acceptor. This module sends prepare and accept requests to local or remote replicas,
+//! and handles such requests from peers.
 
 use super::wire_layout;
 use crate::membership::exchange;
@@ -31,8 +31,8 @@ pub struct AcceptorResponse {
     pub collected: u64,
 }
 
-/// The promises that a proposal is based on: each acceptor that promised, with its start count at
-/// the time.
+/// The acceptors whose promises a proposal is based on, each mapped to its start count at the time
+/// of the promise.
 pub type Promises = BTreeMap<Uid, u64>;
 
 /// Sends a prepare or accept to one replica of a key. `known` holds the proposer's layouts.
@@ -179,8 +179,8 @@ async fn apply_local(
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
 }
 
-/// Checks that this node is a replica of the key, and that the proposer knows all the other
-/// replicas.
+/// Checks that this node is a replica of the key, and that the proposer's layouts include all of
+/// the key's replicas.
 async fn check_layout(
     node: &Arc<Node>,
     from: Uid,

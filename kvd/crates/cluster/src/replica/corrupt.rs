@@ -17,28 +17,28 @@ use proto::v1::ReadCall;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time to wait for the remaining replicas after enough have responded. A write that used a lower W
-/// than the keyspace's may exist on only one of them.
+/// Time to keep waiting for the remaining replicas once enough have responded. A write that used a
+/// lower W than the keyspace default may exist only on one of the slower replicas.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
-/// Maximum number of copies repaired concurrently, which bounds the objects held in memory.
+/// Maximum number of copies that are repaired concurrently. The limit bounds memory use.
 const KEYS_MAX: usize = 16;
 
 /// Number of keys in a background repair that share one deadline.
 const BATCH_KEYS: usize = 64;
 
-/// Returns the deadline for a repair within a request: half of the remaining time, which leaves
-/// time to report a failure.
+/// Returns the deadline for a repair that runs as part of a request. The repair gets half of the
+/// remaining time, so that the request can still report a failure.
 pub fn repair_deadline(deadline: Instant) -> Instant {
     let now = clock::now();
     now + deadline.saturating_duration_since(now) / 2
 }
 
-/// Returns the local copy of a key, repairing it first if it is corrupt or partial. The result is
-/// empty and still partial if no other node has the key.
+/// Returns the local copy of a key, repairing it first if it is corrupt or partial. If no other
+/// node has the key, the result is an empty object that is still marked as partial.
 ///
 /// # Errors
-/// Returns `RECORD_BAD` if too few other replicas responded.
+/// Returns `RECORD_BAD` if too few other replicas responded to rebuild the copy.
 pub async fn repair_copy(
     node: &Arc<Node>,
     key: &Key,
@@ -88,14 +88,14 @@ pub async fn repair_copy(
         }
         RebuildOutcome::Pending(silent) => {
             let silent = cluster.names_of(&silent).join(", ");
-            Err(errors::corrupt_copy(format!("repairing it requires a response from {silent}")))
+            Err(errors::corrupt_copy(format!("repairing the copy requires a response from {silent}")))
         }
     }
 }
 
 /// Reads a replica's copy like [`read_copy`], repairing it first if it is corrupt or partial. The
-/// result is still partial if no other node has the key, or if too few replicas respond and the key
-/// was written after the corruption.
+/// result remains partial in two cases: no other node has the key, or the key was written after the
+/// corruption and too few replicas respond to rebuild it.
 pub async fn read_with_repair(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -126,8 +126,8 @@ pub async fn read_with_repair(
     }
 }
 
-/// Repairs copies over the bulk lane, and returns a result for each as [`repair_copy`] does. Every
-/// `BATCH_KEYS` keys share one deadline.
+/// Repairs the local copies of `keys` over the bulk lane, and returns the [`repair_copy`] result
+/// for each key. Each batch of `BATCH_KEYS` keys gets its own deadline.
 pub async fn repair_in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<Object, Failure>> {
     let mut copies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(BATCH_KEYS) {
@@ -136,7 +136,8 @@ pub async fn repair_in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<
     copies
 }
 
-/// Repairs several copies, and returns a result for each as [`repair_copy`] does.
+/// Repairs the local copies of `keys` concurrently, and returns the [`repair_copy`] result for each
+/// key.
 pub async fn repair_all(
     node: &Arc<Node>,
     keys: &[Key],
@@ -150,8 +151,8 @@ pub async fn repair_all(
     copies
 }
 
-/// Fetches another node's copy of the key and whether it counts toward the repair quorum. The
-/// result is `None` if the node does not respond.
+/// Fetches another node's copy of the key, along with whether that copy counts toward the repair
+/// quorum. The result is `None` if the fetch fails.
 async fn fetch_copy(
     node: &Arc<Node>,
     cluster: &Cluster,

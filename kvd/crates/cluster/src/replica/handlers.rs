@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Responds to a read with the local copy of a key, or with the hints stored for it. Fails if this
-/// node no longer serves reads under the caller's layout. Returns `None` if the read needs the slow
-/// path, because the caller has a newer layout or the copy must be repaired first.
+/// Handles a peer's read by returning the local copy of a key, or the hints stored for it. Fails if
+/// this node no longer serves reads for the caller's layout. Returns `None` if the read must take
+/// the slow path, because the caller has a newer layout or the copy must be repaired first.
 pub fn read(
     node: &Node,
     cluster: &Cluster,
@@ -67,8 +67,8 @@ pub fn read(
     Some(Ok(answer::Body::Read(answer)))
 }
 
-/// Responds to a read like [`read`], after fetching the caller's layout and repairing the copy
-/// where possible.
+/// Handles a peer's read like [`read_fast_path`], but first fetches the caller's layout and repairs
+/// the local copy if necessary.
 pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
@@ -153,7 +153,8 @@ pub async fn merge_all(
     answers
 }
 
-/// Submits the merge of an outline immediately, so that it shares a sync with the rest of its message.
+/// Submits a metadata-only merge to the store, and returns a future for its result. The merge is
+/// submitted eagerly so that it shares a disk sync with the other merges in the same message.
 fn merge_outline(
     node: &Arc<Node>,
     from: Uid,
@@ -179,9 +180,8 @@ async fn await_store<T>(answer: Completion<T>) -> Result<T, Failure> {
     answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// Checks that a merged object is stored where reads will look for it. This must run after the
-/// write, because a layout learned before the write completed may already have moved reads
-/// elsewhere.
+/// Checks that reads will still find a merged object on this node. The check must run after the
+/// write, because a layout change during the write may have moved reads to other replicas.
 async fn check_placement(
     node: &Arc<Node>,
     from: Uid,

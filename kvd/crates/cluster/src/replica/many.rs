@@ -1,5 +1,6 @@
-//! Handles calls from peers that read or write many keys at once. These calls succeed only outside
-//! layout transitions and for intact copies. Otherwise the peer falls back to one call per key.
+//! Handles batched reads and writes from peers. A batched call succeeds only if no layout
+//! transition is in progress and the copies are intact. Otherwise, the peer falls back to one call
+//! per key.
 
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, layout_id};
@@ -32,7 +33,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     if request.keys.len() != request.objects.len() {
         return Err(errors::invalid_argument(
             "invalid batch merge request",
-            "the numbers of keys and objects differ",
+            "the number of keys does not match the number of objects",
         ));
     }
     let bad = |error: String| errors::invalid_argument("failed to decode the object", error);
@@ -59,7 +60,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     Ok(answer::Body::MergeMany(MergeManyAnswer { newest: newer.collect() }))
 }
 
-/// Responds to a peer's read of many keys with the local copies.
+/// Handles a peer's batched read by returning the local copies.
 pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Body, Failure> {
     let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
@@ -89,8 +90,8 @@ pub async fn read_local(
     .await
 }
 
-/// Reads the copies of as many leading keys as fit in one response. Fails unless this node counts
-/// toward read quorums and `layout` is its only active layout.
+/// Reads the local copies of `keys` in order, stopping when the response size limit is reached.
+/// Fails unless this node counts toward read quorums and `layout` is its only active layout.
 async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
     keys: Vec<Key>,

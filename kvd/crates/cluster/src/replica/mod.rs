@@ -51,8 +51,8 @@ pub fn is_layout_error(error: &CallError) -> bool {
 pub struct ReplicaCopy {
     /// The stored object.
     pub object: Object,
-    /// Whether the copy counts toward read quorums. It does not if it is partial or its node has
-    /// lost data.
+    /// Whether the copy counts toward read quorums. This is false if the copy is partial or its
+    /// node has lost data.
     pub counts_for_quorum: bool,
 }
 
@@ -72,8 +72,9 @@ pub async fn read_hints(
     read_remote(cluster, (Lane::Requests, target), request, deadline).await
 }
 
-/// Reads a replica's copy of a key as stored, without merging or repair, either locally or over
-/// `lane`. If `under` is set, the read fails unless the node still serves reads for that layout.
+/// Reads a replica's copy of a key as stored, without merging or repair. A remote replica is read
+/// over `lane`. If `read_layout` is set, the read fails unless the replica still serves reads for
+/// that layout.
 pub async fn read_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -97,7 +98,7 @@ pub async fn read_copy(
     read_remote(cluster, (lane, target), read_call(key, under), deadline).await
 }
 
-/// Returns whether this node may serve reads of `key` as a replica in layout `under`.
+/// Returns whether this node may serve reads of `key` as a replica in `read_layout`.
 fn may_read(node: &Node, key: &Key, under: LayoutId) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let (keyspace, token) = (key.keyspace(), key.token());
@@ -152,9 +153,10 @@ fn decode_error(error: DecodeError) -> CallError {
     CallError::Lost(format!("sent an invalid copy: {error}"))
 }
 
-/// A replica's response to a read whose values are fetched from another replica.
+/// A replica's response to a metadata-only read, in which the values are fetched from another
+/// replica.
 pub enum OutlineOrCopy {
-    /// The full copy, which the replica sends when that costs no more than the metadata.
+    /// The full copy, which the replica sends if it is no more expensive than the metadata alone.
     Copy(ReplicaCopy),
     /// The object without its values, and whether the copy counts toward read quorums.
     Outline(Outline, bool),
@@ -177,10 +179,12 @@ pub async fn read_outline(
     Ok(OutlineOrCopy::Outline(outline, !answer.no_vote))
 }
 
-/// Sends an encoded object over `lane` to be merged into a peer's copy, and waits until it is
-/// durable there. For a client's write, `known` holds the coordinator's layouts, and the call fails
-/// if the peer knows of additional replicas, although the object may still be stored. It is `None`
-/// for repairs.
+/// Sends an encoded object over `lane` to be merged into a peer's copy, and waits until the peer
+/// has persisted it.
+///
+/// For a client write, `known` holds the coordinator's layouts. The call fails if the peer knows of
+/// replicas that those layouts omit, although the object may still be stored. For a repair, `known`
+/// is `None`.
 pub async fn merge_remote(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
@@ -225,8 +229,9 @@ fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
-/// Merges the objects of several keys into a peer's copies in one call. Valid only outside layout
-/// transitions. Returns the rank of the peer's newer value for each key, or 0.
+/// Merges objects for several keys into a peer's copies in one call. The call is valid only outside
+/// layout transitions. For each key, returns the LWW rank of the peer's value if that value is
+/// newer, and 0 otherwise.
 pub async fn merge_many_remote(
     cluster: &Cluster,
     target: Uid,
@@ -332,7 +337,8 @@ pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), F
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// Returns the merge of all hints that this node stores for a key, across all its primary replicas.
+/// Merges all hints that this node stores for `key`, regardless of their target replica. Returns
+/// `None` if there are no hints.
 pub fn merged_hints(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
     let held = node.store.hint_totals();
     if held.is_empty() {
@@ -350,8 +356,8 @@ pub fn merged_hints(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object>
     Some(merged).filter(|merged| !merged.clock().is_empty())
 }
 
-/// Writes an object to the key's replicas. Fails unless a write quorum of every replica set stores
-/// it.
+/// Writes an object to the key's replicas. Fails unless the write reaches a write quorum in every
+/// replica set.
 pub async fn write_to_replicas(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -385,6 +391,6 @@ pub async fn write_to_replicas(
     };
     match parties.write.iter().all(met) {
         true => Ok(()),
-        false => Err("too few replicas of the key acknowledged the write".into()),
+        false => Err("write quorum not met: too few replicas of the key acknowledged the write".into()),
     }
 }

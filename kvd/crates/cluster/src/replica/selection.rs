@@ -6,7 +6,8 @@ use kvd_core::id::Uid;
 use kvd_core::quorum::route::NodeRank;
 use std::time::Duration;
 
-/// Lower and upper bounds on the hedging delay, which is four times the usual latency.
+/// Lower and upper bounds on the hedging delay. Within these bounds, the delay is four times the
+/// average latency.
 const HEDGE_MIN: Duration = Duration::from_millis(4);
 const HEDGE_MAX: Duration = Duration::from_millis(200);
 
@@ -28,8 +29,8 @@ pub fn rank(
     }
 }
 
-/// Returns the delay before a hedged request: four times the usual latency of the slowest usable
-/// node in `primaries`.
+/// Returns the delay before a hedged request is sent. The delay is four times the average latency
+/// of the slowest usable node in `primaries`.
 pub fn hedge_delay(
     cluster: &Cluster,
     primaries: &[Uid],
@@ -40,9 +41,9 @@ pub fn hedge_delay(
     Duration::from_micros(usual_us.unwrap_or(0) * 4).clamp(HEDGE_MIN, HEDGE_MAX)
 }
 
-/// Marks nodes as late, so that other replicas are preferred until they respond, including as
-/// coordinators. That matters because a put forwarded to a frozen node cannot be retried elsewhere
-/// promptly, since the node may still apply it.
+/// Marks nodes as late, so that other replicas are preferred for reads and as coordinators until
+/// the nodes respond again. Avoiding late coordinators matters because a put forwarded to a hung
+/// node cannot be retried promptly: the node may still apply it.
 pub fn mark_late<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
     nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.mark_late());
 }

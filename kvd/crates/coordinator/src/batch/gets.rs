@@ -1,4 +1,4 @@
-//! Executes the gets of a batch.
+//! Executes batched gets.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX};
 use crate::response::{self, ReadPurpose};
@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 /// Maximum size of a reply, unless it contains a single key. gRPC clients accept 4 MiB by default.
 const REPLY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The latency assumed for a peer without recent reads. It is high enough to select the maximum
-/// hedging delay.
+/// The latency assumed for a peer that has no recent read samples. It is high enough to result in
+/// the maximum hedging delay.
 const UNKNOWN_LATENCY_US: u64 = 1_000_000;
 
 /// A key and its index in the batch.
@@ -45,7 +45,7 @@ type IndexedOutcome = (usize, GetOutcome);
 /// the call failed.
 type ReplicaResponse = (Uid, Vec<usize>, Option<Vec<Object>>);
 
-/// Reads many keys of one keyspace with the same semantics as individual gets.
+/// A reader that fetches many keys from one keyspace, with the same semantics as individual gets.
 struct BatchReader {
     purpose: ReadPurpose,
     node: Arc<Node>,
@@ -195,8 +195,9 @@ impl BatchReader {
         (found, individual)
     }
 
-    /// Returns the hedging delay, which is that of a single get scaled by the number of keys. A
-    /// peer without recent reads has unknown latency, which must not cause an early hedge.
+    /// Returns the hedging delay for a batch, which is the delay for a single get scaled by the
+    /// number of keys. A peer with no recent read samples is assumed to be slow, so that it does
+    /// not trigger a premature hedge.
     fn hedge_delay_for(&self, keys: usize) -> Duration {
         let usual_us = |peer: &Peer| match peer.read_us() {
             0 => UNKNOWN_LATENCY_US,
@@ -206,7 +207,8 @@ impl BatchReader {
         hedge_delay(&self.cluster, &peers, usual_us)
     }
 
-    /// Requests the keys at `indexes` from one node. The response may cover only a prefix of them.
+    /// Requests the copies of `keys` from one node. `indexes` holds their positions in the batch.
+    /// The response may cover only a prefix of the keys.
     fn request_copies(
         &self,
         target: Uid,

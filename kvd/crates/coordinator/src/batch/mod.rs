@@ -1,8 +1,9 @@
-//! Batches of puts or gets, in which each key has its own result.
+//! Batched puts and gets, in which each key has its own result.
 //!
-//! Keys share one storage job and one call to each replica. Puts of keys that this node does not replicate
-//! are forwarded with one call to each coordinator. A key that needs more than that, for example because a
-//! replica failed or data is moving, continues as a single request.
+//! The keys in a batch share one storage job and one call to each replica. Puts for keys that this
+//! node does not replicate are forwarded with one call to each coordinator. A key that cannot be
+//! handled this way, for example because a replica failed or rebalancing is in progress, falls back
+//! to a single-key request.
 
 mod gets;
 mod puts;
@@ -23,23 +24,24 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The maximum number of keys in a batch.
 pub const KEYS_MAX: usize = 1024;
 
-/// The maximum number of keys in one call to a replica, which limits the delay for other requests.
+/// The maximum number of keys in one call to a replica. The limit bounds how long a batch can delay
+/// other requests.
 const CALL_KEYS_MAX: usize = 256;
 
-/// The maximum number of keys of a group that run concurrently as single requests.
+/// The maximum number of single-key fallback requests that run concurrently for one group of keys.
 const CONCURRENCY_MAX: usize = 64;
 
-/// The maximum number of batches in progress. Further batches wait.
+/// The maximum number of concurrently executing batches. Additional batches are queued.
 const BATCHES_MAX: usize = 16;
 
-/// The batch executor of a node.
+/// The executor for batched puts and gets, which limits the number of concurrent batches on a node.
 pub struct BatchExecutor {
     node: Arc<Node>,
     permits: Semaphore,
 }
 
 impl BatchExecutor {
-    /// Creates the executor.
+    /// Creates a batch executor for `node`.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node: Arc::clone(node), permits: Semaphore::new(BATCHES_MAX) })
     }
@@ -61,7 +63,8 @@ impl BatchExecutor {
         Ok(puts::put_all(&self.node, items.collect()).await)
     }
 
-    /// Coordinates puts that another node forwarded. They are not forwarded again.
+    /// Coordinates a batch of puts that another node forwarded. Forwarded puts are never forwarded
+    /// again.
     pub async fn coordinate(&self, call: CoordinateManyCall) -> Result<answer::Body, Failure> {
         check_size(call.writes.len())?;
         let admitted = self.node.admission.admit()?;

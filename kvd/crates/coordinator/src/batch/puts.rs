@@ -1,4 +1,4 @@
-//! Executes the puts of a batch, grouped by coordinator, and falls back to single puts where
+//! Executes batched puts. Puts are grouped by coordinator, and fall back to single-key puts where
 //! necessary.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
@@ -26,16 +26,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Maximum size of a value in a group. A larger value is written individually, because grouping
-/// saves little and it would delay the others.
+/// Maximum size of a value that is written as part of a group. Larger values are written
+/// individually, because they gain little from batching and would delay the rest of the group.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// The maximum size of the values in one call to a replica.
+/// The maximum total size of the values in one call to a replica.
 const CALL_BYTES_MAX: usize = 512 * 1024;
 
-/// One put of a batch.
+/// One put within a batch request.
 pub(super) struct BatchPut {
-    /// The position in the batch.
+    /// The index of the put within the batch.
     pub(super) index: usize,
     pub(super) request: ClientWrite,
     /// The precedence that the forwarding node assigned, or `None` if the put came from a client.
@@ -43,7 +43,7 @@ pub(super) struct BatchPut {
     pub(super) started: Instant,
 }
 
-/// The index and the result of an item.
+/// The index of a put within its batch, and the put's result.
 type IndexedResult = (usize, Result<WriteReply, Failure>);
 
 /// The route that a put takes: a local group, a forwarded group, or an individual write.
@@ -55,9 +55,9 @@ enum Route {
     Individual,
 }
 
-/// The work that remains for an item after the work of its group.
+/// The work that remains for a put after its group has been processed.
 enum RemainingWork {
-    /// The whole write remains, and runs as a single put.
+    /// The put has not been attempted, and must run as a single-key put.
     Write,
     /// Forwarding failed, and the write is retried as a single put.
     Retry(Forwarder),
@@ -66,7 +66,7 @@ enum RemainingWork {
     Done(Result<WriteReply, Failure>),
 }
 
-/// Executes the puts and returns their results in order. Puts of the same key run sequentially.
+/// Executes the puts and returns their results in order. Puts to the same key run sequentially.
 pub(super) async fn put_all(
     node: &Arc<Node>,
     mut items: Vec<BatchPut>,
@@ -115,8 +115,9 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Ve
     join_all(groups.into_iter().map(|group| complete_group(node, group))).await
 }
 
-/// Reads the contexts for puts that replace the current values, with one batch of gets per keyspace. A put
-/// whose read fails is left unchanged and reads its key itself. A forwarded put already has its context.
+/// Reads the causal contexts for puts that replace the current values, using one batched get per
+/// keyspace. If the read for a put fails, that put later performs its own read. Forwarded puts are
+/// skipped, because they already have their contexts.
 async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     let Ok(cluster) = node.cluster() else { return };
     let mut keyspaces = BTreeMap::<String, Vec<&mut BatchPut>>::new();
@@ -156,8 +157,8 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     }
 }
 
-/// Chooses the route of a put. It joins a group if it needs no read and no fallback, and no layout
-/// transition is in progress.
+/// Chooses the route for a put. A put can join a group only if it needs neither a preliminary read
+/// nor a fallback, and no layout transition is in progress.
 fn route(node: &Node, item: &BatchPut) -> Result<Route, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
@@ -211,7 +212,7 @@ fn split<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     groups
 }
 
-/// Applies puts of one keyspace in a single storage job, and replicates them.
+/// Applies a group of puts to one keyspace in a single storage job, and replicates them.
 async fn coordinate_group(
     node: &Arc<Node>,
     puts: Vec<(BatchPut, WritePlan)>,

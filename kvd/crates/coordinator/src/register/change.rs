@@ -1,4 +1,4 @@
-//! A client's write to a linearizable keyspace: validation, and translation into a register change.
+//! Validates a client's write to a linearizable keyspace and converts it into a register change.
 
 use crate::write::{ClientWrite, WriteFields};
 use crate::{ttl, value};
@@ -18,7 +18,7 @@ use kvd_storage::record::value_checksum;
 use proto::v1::OnlyIf;
 use std::time::Instant;
 
-/// Translates a write into a change of its register.
+/// Converts a client's write into the change to apply to the key's register.
 pub(super) async fn to_change(
     (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
     write: &ClientWrite,
@@ -81,9 +81,9 @@ pub(super) async fn to_change(
     Ok(Change { request, attempt, condition, operation: what })
 }
 
-/// Returns the context that a client sends with a retry of this write. Over HTTP an empty context
-/// requires the key to be absent, so an unconditional write gets a context that matches any
-/// version.
+/// Returns the context that a client must send when it retries this write. An unconditional write
+/// gets a context that matches any version, because over HTTP an empty context would require the
+/// key to be absent.
 pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
@@ -98,8 +98,8 @@ pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     }
 }
 
-/// Returns the quorum that a request with this R or W needs. A majority is the minimum, and it
-/// satisfies any lower value.
+/// Returns the quorum requirement for the requested R or W. Values below a majority are raised to a
+/// majority.
 pub(super) fn quorum(
     keyspace: &Keyspace,
     name: &'static str,
@@ -114,8 +114,9 @@ pub(super) fn quorum(
     })
 }
 
-/// Returns one context that matches every version that any of `contexts` matches. A context that is
-/// not valid for the key matches nothing, and is an error only if no context is valid.
+/// Combines `contexts` into one context that matches a version if any of them does. Contexts that
+/// are invalid for the key are ignored, unless all of them are invalid, in which case an error is
+/// returned.
 pub fn union_of_contexts(
     node: &Node,
     keyspace: &str,

@@ -1,5 +1,6 @@
-//! Requests to linearizable keyspaces. One replica of a key, its preferred proposer, decides them one at a
-//! time, so that proposals do not compete. Any other node may take over without coordination.
+//! Requests to linearizable keyspaces. Writes to a key are forwarded to one of its replicas, the
+//! preferred proposer, which runs them sequentially so that proposals do not compete. Any other
+//! node may take over as the proposer without coordination.
 
 mod change;
 
@@ -39,10 +40,11 @@ use std::time::Instant;
 /// Maximum size of the current value that is included in a failed precondition error.
 const ERROR_VALUE_BYTES_MAX: usize = 1024;
 
-/// Each attempt of a read gets the remaining time divided by this, which leaves time for another.
+/// Divisor applied to the remaining time to obtain the timeout of one read attempt, so that time is
+/// left for another attempt.
 const READ_TIMEOUT_DIVISOR: u32 = 2;
 
-/// Decides a client's write, or forwards it to the key's preferred proposer.
+/// Commits a client's write through Paxos, or forwards it to the key's preferred proposer.
 pub(crate) async fn write(
     node: &Arc<Node>,
     request: &ClientWrite,
@@ -111,7 +113,7 @@ async fn forward_or_propose(
     reply((node, &cluster), &key, decided, (required, fields.explain))
 }
 
-/// Returns the preferred proposer of a key, if that is another node.
+/// Returns the preferred proposer for a key, or `None` if the proposal should run on this node.
 fn remote_proposer(node: &Node, cluster: &Cluster, parties: &ReplicaSets) -> Option<Uid> {
     let peer = |uid| cluster.peers.get(&uid);
     let is_ready = |uid| match uid == node.uid {
@@ -185,8 +187,8 @@ fn quorum(parties: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) -> Quorum {
     }
 }
 
-/// Returns the status of each replica, if the client requested it. `verdict` describes those in the
-/// quorum.
+/// Returns the status of each replica if `explain` is set, and an empty list otherwise. The
+/// replicas that formed the quorum are reported with `verdict`.
 fn replica_statuses(
     quorum: &Quorum,
     verdict: replica_answer::Verdict,
@@ -206,7 +208,8 @@ fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
     cluster.sealer.seal(key, seen).into()
 }
 
-/// Builds the client's view of a register's value. The caller fills in the value bytes.
+/// Builds the `Sibling` message for a register's current value. The value bytes are left empty for
+/// the caller to fill in.
 pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
     let (record, name) = (register.value()?, register.version()?);
     let written_at_ms = name.counter.ms();
@@ -224,7 +227,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
     })
 }
 
-/// Returns the current value, for the error of a write whose precondition failed.
+/// Returns the register's current value, for inclusion in a precondition failure.
 fn current_value(
     cluster: &Cluster,
     key: &Key,
@@ -239,7 +242,8 @@ fn current_value(
     Ok(Some(sibling_value))
 }
 
-/// Performs a linearizable get, which returns the key's value at some instant during the request.
+/// Performs a linearizable get, which returns the value that the key had at some instant during the
+/// request.
 pub async fn get(
     node: &Arc<Node>,
     request: GetRequest,
@@ -269,7 +273,8 @@ pub async fn get(
     })
 }
 
-/// Returns the decided state of a key, for a scan.
+/// Returns the decided state of a key. Scans use this to resolve keys on which the replicas
+/// diverge.
 pub(super) async fn read_decided(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
@@ -308,9 +313,9 @@ async fn read(
     Ok((decided.register, decided.holders))
 }
 
-/// Returns the state on which a quorum agrees, or `None` if there is none or a layout transition is
-/// in progress. Only a quorum is read at first. The other replicas are read if one disagrees, fails
-/// or is slow.
+/// Returns the register state if a quorum of replicas agrees on it. Returns `None` if no quorum
+/// agrees or a layout transition is in progress. Initially only a quorum is queried. The remaining
+/// replicas are queried if a replica disagrees, fails or is slow.
 async fn read_if_quorum_agrees(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,

@@ -1,12 +1,13 @@
-//! The time budget of a scan, after which it returns a partial page with a cursor.
+//! The time budget of a scan. When the budget is exhausted, the scan returns a partial page with a
+//! cursor.
 
 use super::page::{PageBuilder, ResponseSummary};
 use kvd_runtime::clock;
 use std::time::Instant;
 
-/// The time budget for one page. A page that has keys is returned after half of the time. An empty
-/// page is of no use to the client, so the scan continues in overtime until 1/8 of the time is
-/// left.
+/// The time budget for building one scan page. A non-empty page is returned once half of the
+/// timeout has elapsed. An empty page is useless to the client, so the scan then continues
+/// ("overtime") until 7/8 of the timeout has elapsed.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     half: Instant,
@@ -20,7 +21,8 @@ impl Budget {
         Self { half: now + left / 2, end: now + left * 7 / 8 }
     }
 
-    /// Returns whether the page must be returned now.
+    /// Returns whether the time budget is exhausted, in which case the page must be returned
+    /// immediately.
     pub(super) fn is_spent(self, page: &PageBuilder) -> bool {
         clock::now() >= if page.keys.is_empty() { self.end } else { self.half }
     }
@@ -29,8 +31,9 @@ impl Budget {
         clock::now() >= self.half
     }
 
-    /// Runs one round in overtime, when replicas get little time to respond. A round that fails or misses
-    /// its quorum is discarded, and the next page repeats it with a full deadline.
+    /// Runs one scan round in the second half of the timeout, when little time remains for replicas
+    /// to respond. Returns `None` if the round fails or misses its quorum, in which case the next
+    /// page repeats the round with a full timeout.
     pub(super) async fn run_in_overtime<T, E>(
         self,
         round: impl Future<Output = Result<(T, ResponseSummary), E>>,

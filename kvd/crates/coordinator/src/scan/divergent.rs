@@ -1,5 +1,6 @@
-//! Resolves keys on which the replicas' pages disagree. The merged copy may hold a write that later
-//! reads will not return, so each such key is read again with a get, which also repairs it.
+//! Resolves keys on which the replicas' scan pages diverge. The merged copy of such a key may
+//! contain a write that later reads would not return. Each divergent key is therefore read again
+//! with a regular get, which also performs read repair.
 
 use crate::get;
 use bytes::Bytes;

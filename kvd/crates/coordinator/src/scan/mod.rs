@@ -1,4 +1,4 @@
-//! Scans one page of a keyspace in token order, or of a key group in key order.
+//! Paginated scans, either over a keyspace in token order or over a key group in key order.
 
 mod budget;
 mod divergent;
@@ -36,11 +36,11 @@ const PAGE_BUILD_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of pages built concurrently. Further scans wait.
 const PAGE_BUILDS_MAX: usize = 16;
 
-/// Maximum number of concurrent page reads from the local store, for local and remote coordinators
-/// together.
+/// Maximum number of concurrent page reads from the local store. The limit is shared by scans
+/// coordinated on this node and on its peers.
 const LOCAL_READS_MAX: usize = 32;
 
-/// The scan executor of a node.
+/// The executor for scans, which limits the number of concurrent scans on a node.
 pub struct ScanExecutor {
     node: Arc<Node>,
     build_permits: Semaphore,

@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 /// default.
 const PAGE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The encoding overhead of an item in a page: its tag and its length.
+/// The protobuf encoding overhead of each item in a page: its field tag and length prefix.
 const ITEM_HEAD_BYTES: usize = 6;
 
-/// The keys with live values that a scan has collected.
+/// A builder that accumulates the keys and live values of one scan page.
 pub(super) struct PageBuilder {
     pub(super) keyspace: KeyspaceId,
     /// The maximum number of keys in the page.
@@ -31,13 +31,14 @@ pub(super) struct PageBuilder {
     pub(super) now_ms: u64,
     pub(super) without_values: bool,
     pub(super) keys: Vec<(Bytes, Object)>,
-    /// The number of deleted or expired keys passed so far.
+    /// The number of deleted or expired keys that have been skipped so far.
     pub(super) skipped: usize,
     pub(super) bytes: usize,
     pub(super) is_full: bool,
 }
 
-/// The completeness of the replica responses for a page.
+/// A summary of the replica responses for a page: which replicas failed, and whether every round
+/// reached its read quorum.
 pub(super) struct ResponseSummary {
     /// The replicas that failed, with their errors.
     pub(super) missing: BTreeMap<Uid, String>,
@@ -51,7 +52,7 @@ impl Default for ResponseSummary {
 }
 
 impl ResponseSummary {
-    /// Adds the outcome of another round.
+    /// Merges the summary of another scan round into this summary.
     pub(super) fn add(&mut self, round: Self) {
         self.missing.extend(round.missing);
         self.complete &= round.complete;
@@ -75,9 +76,9 @@ impl PageBuilder {
         fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
-    /// Adds the entries that have live values. If the page fills up before all are added, returns
-    /// the position at which it ends. This can happen because values may be much larger once
-    /// decompressed.
+    /// Adds the entries that have live values to the page. If the page fills up first, returns the
+    /// scan position at which the page ends. The page can fill up early because values may be much
+    /// larger after decompression.
     pub(super) fn add_entries(&mut self, entries: Vec<(Bytes, Object)>) -> Option<ScanPosition> {
         for (key, object) in entries {
             if !object.has_value(self.now_ms) {
@@ -158,8 +159,8 @@ impl PageBuilder {
         Ok(Some(ScanItem { key, siblings: vec![sibling], context }))
     }
 
-    /// Truncates `items` to the encoded page size, keeping at least one. Returns the remaining
-    /// items, and the position of the cut if any were dropped.
+    /// Truncates `items` to the maximum encoded page size, always keeping at least one item.
+    /// Returns the retained items and, if any were dropped, the scan position from which to resume.
     fn truncate_to_fit(&self, mut items: Vec<ScanItem>) -> (Vec<ScanItem>, Option<ScanPosition>) {
         let mut bytes = 0;
         let fits = |item: &&ScanItem| {

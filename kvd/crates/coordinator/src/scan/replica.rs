@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 /// Time limit for repairing the corrupt records in a page before it is returned.
 const REPAIR_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A request for the records after a position, up to and including a token.
+/// A request for one page of a replica's records, starting after `from` and ending at token `to`,
+/// inclusive.
 #[derive(Clone, Debug)]
 pub(super) struct PageRequest {
     pub(super) keyspace: KeyspaceId,
@@ -36,17 +37,18 @@ pub(super) struct PageRequest {
     pub(super) limit: u32,
 }
 
-/// The keys that a scan returns.
+/// The filter that selects which keys a scan returns.
 #[derive(Clone, Debug)]
 pub(super) enum Selection {
-    /// The keys with this prefix.
+    /// All keys that start with the given prefix.
     Prefix(Bytes),
-    /// A range of one key group.
+    /// A key range within one key group.
     Group(Range),
 }
 
-/// A page of records. If the page reaches the end of the requested range, this also holds the token
-/// through which the replica has no further records.
+/// A page of records from a replica, and an optional token. The token is set if the page reaches
+/// the end of the requested range, and indicates that the replica has no further records up to and
+/// including that token.
 pub(super) type PageResponse = (Page<PageEntry>, Option<Token>);
 
 impl PageRequest {
@@ -150,7 +152,8 @@ pub async fn handle_scan_call(
     })
 }
 
-/// Reads a page from a replica of the layout `under`, which may be this node.
+/// Reads a page from the replica `target`, which may be this node. Fails if the replica no longer
+/// serves reads for `read_layout`.
 pub(super) async fn read_page(
     scans: &Arc<ScanExecutor>,
     cluster: &Cluster,
@@ -185,7 +188,8 @@ pub(super) async fn read_page(
     }
 }
 
-/// Returns whether layout `under` determines the replicas to read in every partition.
+/// Returns whether `read_layout` is the only active layout, so that it determines the read replicas
+/// of every partition.
 fn is_only_read_layout(cluster: &Cluster, under: LayoutId) -> bool {
     cluster.history.is_settled() && cluster.layout.id() == under
 }

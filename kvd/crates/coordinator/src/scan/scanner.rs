@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The delay before a round restarts if the layout exchange brought no change.
+/// The delay before a scan round is retried, if a layout exchange did not change the layout.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of one scan request.
@@ -45,7 +45,8 @@ pub(super) struct Scanner {
     pub(super) keyspace: Keyspace,
     /// The keys to return. The range of a key group shrinks as the scan advances.
     pub(super) selection: Selection,
-    /// The position that the next round starts after. For a key group it stays at the group's token.
+    /// The position after which the next round starts. In a key group scan, this stays at the
+    /// group's token.
     pub(super) from: ScanPosition,
     /// The last token to scan.
     pub(super) end: Token,
@@ -53,11 +54,12 @@ pub(super) struct Scanner {
     pub(super) require_complete: bool,
     pub(super) page: PageBuilder,
     pub(super) responses: ResponseSummary,
-    /// The token ranges that replicas reported as empty under a layout, which need no request.
+    /// The token range that each replica has reported as empty, and the layout for which the report
+    /// holds. The scanner skips requests for these ranges.
     pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, EmptyRange)>,
 }
 
-/// The result of one round.
+/// The result of one scan round.
 enum RoundResult {
     Page(Page),
     /// The given node knows a newer layout.
@@ -65,7 +67,8 @@ enum RoundResult {
 }
 
 impl Scanner {
-    /// Reads until the page is full or the budget is spent. Returns the cursor, or `None` at the end.
+    /// Runs scan rounds until the page is full or the time budget is exhausted. Returns the cursor
+    /// for the next page, or `None` if the scan is complete.
     pub(super) async fn run(&mut self) -> Result<Option<ScanPosition>, Failure> {
         let budget = Budget::until(self.deadline);
         let mut cursor = None;
@@ -92,7 +95,8 @@ impl Scanner {
         }
     }
 
-    /// Moves past `through`, or past the whole round if that is `None`. Returns the new cursor.
+    /// Advances the scan position past `through`, or past the round's entire range if `through` is
+    /// `None`. Returns the new cursor, or `None` if the scan is complete.
     fn advance(&mut self, through: Option<ScanPosition>) -> Option<ScanPosition> {
         if let Selection::Group(range) = &mut self.selection {
             let (token, key) = through?;
@@ -176,8 +180,9 @@ impl Scanner {
         Ok((RoundResult::Page(page), responses))
     }
 
-    /// Reads a page from R replicas, and replaces each replica that fails with another. Returns the pages and
-    /// the errors, or else the replica whose newer layout ends the round.
+    /// Reads a page from R replicas, substituting another replica for each one that fails. Returns
+    /// the pages and the per-replica errors. If a replica reports a newer layout during a key group
+    /// scan, returns that replica's UID as the error.
     async fn read_replicas(
         &mut self,
         parties: &ReplicaSets,

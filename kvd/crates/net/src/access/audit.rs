@@ -20,10 +20,10 @@ const ROTATED_FILE: &str = "audit.1.jsonl";
 /// The size at which the audit log is rotated. Rotation overwrites the previous rotated file.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// Maximum number of characters logged from a caller-supplied target or an error message.
+/// Maximum length, in characters, of the target and the error message in an audit log entry.
 const TEXT_MAX: usize = 256;
 
-/// The identity of the client that requested an action, as far as it is known.
+/// The identity of the client that requested an administrative action.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caller<'a> {
     /// The common name in the client's certificate.
@@ -52,7 +52,8 @@ struct AuditEntry<'a> {
 }
 
 impl AuditLog {
-    /// Creates a handle for the audit log in `data_dir`. The file is opened on the first write.
+    /// Creates a handle for the audit log in `data_dir`. The file is opened lazily, on the first
+    /// write.
     pub fn new(data_dir: &Path) -> Self {
         Self { dir: data_dir.to_owned(), file: Mutex::new(None) }
     }

@@ -9,15 +9,15 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// A permission level. Each level includes the levels before it.
+/// A permission level. The levels are ordered: `Admin` includes `Write`, which includes `Read`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Right {
     /// Allows gets and scans.
     Read,
-    /// Also allows puts and deletes.
+    /// Allows gets, scans, puts and deletes.
     Write,
-    /// Also allows cluster administration.
+    /// Allows all reads and writes, as well as cluster administration.
     Admin,
 }
 
@@ -32,7 +32,7 @@ impl Right {
     }
 }
 
-/// The wildcard that matches every keyspace without an entry of its own.
+/// The access file wildcard, which matches every keyspace that is not listed explicitly.
 const ANY_KEYSPACE: &str = "*";
 
 /// The access control list: certificate name → keyspace → permission. Without an access file, every
@@ -42,14 +42,14 @@ pub struct Access {
     map: Option<BTreeMap<String, BTreeMap<String, Right>>>,
 }
 
-/// An error in loading the access file.
+/// An error that occurred while loading the access file.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     /// The file could not be read.
     #[error("failed to read access file {0}: {1}")]
     Read(PathBuf, std::io::Error),
     /// The file could not be parsed. The message shows the offending line.
-    #[error("access file {0} is not valid\n{1}")]
+    #[error("invalid access file {0}:\n{1}")]
     Parse(PathBuf, String),
     /// The file does not grant admin rights to any certificate.
     #[error("access file {0} defines no admin: give at least one certificate \"*\" = \"admin\"")]
@@ -140,7 +140,8 @@ impl Access {
         }
     }
 
-    /// Returns whether the client may view the cluster's status, which any permission allows.
+    /// Returns whether the client may view the cluster's status. Any permission on any keyspace is
+    /// sufficient.
     pub fn can_view_status(&self, name: Option<&str>) -> bool {
         match (&self.map, name) {
             (None, _) => true,

@@ -1,9 +1,10 @@
 //! Admission control for client requests. [`kvd_core::admission`] derives the concurrency limit
-//! from recent throughput, so that the node accepts only as many requests as it can answer in time.
+//! from recent throughput, so that the node accepts only as many requests as it can complete in
+//! time.
 //!
-//! A request is checked when its headers arrive, so that a rejected body need not be decoded, and
-//! again when it is complete. It takes a permit only at the second check, because slow senders
-//! could otherwise hold all permits.
+//! Each request is checked twice. The first check runs when the headers arrive, so that the body of
+//! a rejected request is never decoded. The second runs when the body is complete. Only the second
+//! check acquires a permit, because slow senders could otherwise hold all permits.
 
 use super::slow::SlowRequestLog;
 use crate::errors::{self, Failure};
@@ -15,45 +16,45 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-/// Upper bound on in-flight client requests. The adaptive limit rejects requests earlier if they
-/// would wait too long.
+/// Hard upper bound on in-flight client requests. The adaptive concurrency limit is usually lower.
 const REQUESTS_MAX: usize = 4096;
 
 /// Number of in-flight requests at which the node is considered busy and background work yields to
 /// them.
 const REQUESTS_BUSY: usize = 256;
 
-/// Maximum time that background work yields before each step, so that it slows down under load but
-/// never stalls.
+/// Maximum time that background work yields to client requests before each step. The bound ensures
+/// that background work slows down under load but never stalls.
 const YIELD_MAX: Duration = Duration::from_millis(500);
 const YIELD_STEP: Duration = Duration::from_millis(25);
 
 /// Interval between adjustments of the concurrency limit.
 const ADJUST_EVERY: Duration = Duration::from_millis(250);
 
-/// The node is considered under load, for [`preemption`], once this many requests within
-/// [`ADJUST_EVERY`] have each found [`LOADED_CONCURRENCY`] others in flight.
+/// Thresholds for reporting load to [`preemption`]. A request is contended if at least
+/// [`LOADED_CONCURRENCY`] other requests are in flight when it is admitted. The node is under load
+/// once `LOADED_REQUESTS` requests are contended within one [`ADJUST_EVERY`] interval.
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_CONCURRENCY: u32 = 8;
 
-/// The loaded state is reset after this many intervals, because requests may be accumulating only
-/// as a result of batch scheduling.
+/// Number of adjustment intervals after which the under-load flag is cleared. Without the reset,
+/// batch scheduling could itself keep enough requests queued to keep the flag set.
 const LOADED_RESET_INTERVALS: u64 = 8;
 
-/// Decides which client requests the node accepts.
+/// The admission controller, which decides whether the node accepts a client request.
 pub struct AdmissionControl {
     permits: Semaphore,
     /// The current limit on in-flight requests.
     limit: AtomicUsize,
     /// The total number of completed requests.
     completed: AtomicU64,
-    /// The number of requests since the last adjustment that found [`LOADED_CONCURRENCY`] others in
-    /// flight.
+    /// The number of requests since the last adjustment that were admitted while at least
+    /// [`LOADED_CONCURRENCY`] others were in flight.
     contended: AtomicU64,
     /// Whether the node is shutting down. In-flight requests are allowed to finish.
     stopping: AtomicBool,
-    /// The node's name, for the error message, if an operator has drained it. A drained node still
-    /// acts as a replica.
+    /// The node's name if an operator has drained the node, or `None` otherwise. The name is used
+    /// in error messages. A drained node still acts as a replica.
     drained: ArcSwapOption<String>,
     disk_full: AtomicBool,
     /// Notified when the node may have started or stopped accepting requests.
@@ -150,8 +151,8 @@ impl AdmissionControl {
         self.disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Drains the node if `named` holds its name, or undrains it if `named` is `None`. Returns
-    /// whether the state changed.
+    /// Drains the node if `node_name` is `Some`, and undrains it otherwise. Returns whether the
+    /// state changed.
     pub fn set_drained(&self, named: Option<String>) -> bool {
         let drains = named.is_some();
         let changed = self.drained.swap(named.map(Arc::new)).is_some() != drains;

@@ -1,9 +1,10 @@
-//! Protection against web pages that make a visitor's browser send requests to a node.
+//! Protection against malicious web pages that use a visitor's browser to send requests to a node.
 //!
-//! There are two attacks. A page can send a cross-origin request, which browsers label with `Origin` or
-//! `Sec-Fetch-Site`. Or it can point its own host name at the node (DNS rebinding), so that its requests
-//! are same-origin and only `Host` gives them away. Other clients send arbitrary `Host` values, so that
-//! header is checked only for requests that come from a browser.
+//! Two attacks are covered. In the first, a page sends a cross-origin request, which browsers label
+//! with `Origin` or `Sec-Fetch-Site`. In the second (DNS rebinding), a page resolves its own host
+//! name to the node's address, so its requests are same-origin and can be detected only by their
+//! `Host` header. Non-browser clients send arbitrary `Host` values, so `Host` is checked only for
+//! browser requests.
 
 use super::failures;
 use crate::errors::Failure;
@@ -19,7 +20,8 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 use tonic::body::Body;
 
-/// Domains that cannot be registered in the public DNS, so that no attacker controls a name in them.
+/// Domain suffixes that cannot be registered in the public DNS, so an attacker cannot control host
+/// names that end in them.
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
 /// The policy that decides which browser requests a port accepts.
@@ -31,19 +33,19 @@ pub struct BrowserPolicy {
     pub hosts: AllowedHosts,
     /// The node's advertised address, whose host name is always allowed.
     pub advertised: String,
-    /// Whether the port uses TLS, in which case its certificate already proves the host name to the
-    /// browser.
+    /// Whether the port uses TLS. With TLS, the browser verifies the host name against the
+    /// certificate, which prevents DNS rebinding.
     pub is_tls: bool,
 }
 
-/// The sender of an accepted request.
+/// The kind of client that sent an accepted request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Sender {
     /// A client that is not a browser.
     Program,
-    /// A browser that acts for its user or for a same-origin page.
+    /// A browser request that was initiated by the user or by a same-origin page.
     Browser,
-    /// A page from a configured origin.
+    /// A web page from an origin listed in `--allowed-origins`.
     AllowedOrigin(HeaderValue),
 }
 
@@ -106,7 +108,7 @@ impl Sender {
         Some(response)
     }
 
-    /// Adds the response headers that tell a browser which pages may read the response.
+    /// Adds the CORS or resource-policy headers that control which web pages may read the response.
     pub(super) fn add_headers(self, headers: &mut HeaderMap) {
         match self {
             Self::Program => {}
@@ -146,10 +148,12 @@ fn is_same_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether the request looks like a browser's GET over plain HTTP, which may have neither
-/// `Origin` nor `Sec-Fetch-*`. Such a request always has `Accept-Language` and `Accept-Encoding`,
-/// which a page cannot remove. `User-Agent` is unreliable because a page can replace it, and
-/// PowerShell's starts with `Mozilla`. Node.js sends both headers too, but adds `Sec-Fetch-Mode`,
-/// which a page cannot set.
+/// `Origin` nor `Sec-Fetch-*` headers.
+///
+/// Such a request always has `Accept-Language` and `Accept-Encoding`, which a page cannot remove.
+/// Node.js also sends both headers, but is distinguished by `Sec-Fetch-Mode`, which a page cannot
+/// set. `User-Agent` is not used, because a page can override it and PowerShell's value starts with
+/// `Mozilla`.
 fn is_unlabeled_browser_read<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     request.version() < Version::HTTP_2
@@ -241,7 +245,7 @@ fn parse_list(
     normalize: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
     let items = list.split(',').map(str::trim).filter(|item| !item.is_empty());
-    items.map(|item| normalize(item).ok_or_else(|| format!("{item:?} is not {expected}"))).collect()
+    items.map(|item| normalize(item).ok_or_else(|| format!("invalid value {item:?}: expected {expected}"))).collect()
 }
 
 #[cfg(test)]

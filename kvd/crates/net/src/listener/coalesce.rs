@@ -2,9 +2,9 @@
 //! 256 bytes or more, which costs one or two system calls and packets per response even when many
 //! responses are ready.
 //!
-//! A flush is therefore deferred until the thread has run the other ready tasks. No timer is
-//! involved. The flushing task is then woken, and its next read or flush sends the buffered data.
-//! HTTP/2 does both whenever it is woken.
+//! This module defers each flush until the thread has run its other ready tasks, without using a
+//! timer. The connection's task is then woken, and its next read or flush sends the buffered data.
+//! This works because `h2` both reads and flushes whenever it is woken.
 
 use bytes::{Buf, BytesMut};
 use proto::dial::PREFACE;
@@ -151,8 +151,8 @@ mod tests {
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
-    /// Returns a server that has read `initial_bytes`, and its client, connected by a pipe of
-    /// `capacity` bytes.
+    /// Returns the server and client ends of a pipe that buffers `capacity` bytes. The server end
+    /// has already read `initial_bytes` from the client.
     async fn connect(
         initial_bytes: &[u8],
         capacity: usize,

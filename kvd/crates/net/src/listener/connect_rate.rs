@@ -1,12 +1,14 @@
 //! Limits the connection rate per address with the generic cell rate algorithm (GCRA, ITU-T I.371),
 //! which stores one timestamp per address.
 //!
-//! A connection costs CPU time even if it carries no request (90 µs, or 220 µs with streams that
-//! are only reset), so a client that connects in a loop could monopolize a node. Connections over
-//! the limit are delayed rather than rejected. A script that runs `kvctl` in a loop then continues
-//! at the allowed rate, and an attacker is slowed down, whereas a rejection would only let it
-//! reconnect sooner. Eight such clients use 0.7 of the two cores of a three-node cluster, compared
-//! with 1.2 without the limit.
+//! A connection costs CPU time even if it carries no request: 90 µs, or 220 µs if the client opens
+//! streams and immediately resets them. A client that connects in a loop could therefore monopolize
+//! a node.
+//!
+//! Connections over the limit are delayed rather than rejected. A script that runs `kvctl` in a
+//! loop then continues at the allowed rate. An attacker is slowed down, whereas a rejection would
+//! let it reconnect sooner. In a three-node cluster on two cores, eight clients connecting in a
+//! loop consume 0.7 cores with the limit and 1.2 cores without it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -31,7 +33,8 @@ pub struct ConnectRate {
 
 impl ConnectRate {
     /// Creates a limiter that allows each address `per_second` connections per second, plus a burst
-    /// of `burst` after an idle period. Beyond that, up to `waiting_max` connections are delayed.
+    /// of `burst` connections after an idle period. Up to `waiting_max` further connections are
+    /// delayed.
     pub fn new(per_second: NonZeroU32, burst: u32, waiting_max: u32) -> Self {
         let interval = Duration::from_secs(1) / per_second.get();
         let wait_max = WAIT_MAX.min(interval * waiting_max);

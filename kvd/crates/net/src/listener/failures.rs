@@ -17,19 +17,20 @@ pub fn upload_timed_out(limit: Duration) -> Failure {
     failure
 }
 
-/// Returns whether `failure` came from [`upload_timed_out`], which has its own HTTP status.
+/// Returns whether `failure` was created by [`upload_timed_out`]. That error is reported with HTTP
+/// status 408.
 pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
     failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
 }
 
-/// Returns the error for a handler that was still running at the time limit. A write continues in
-/// the background.
+/// Returns the error for a request whose handler exceeded the time limit. If the request is a
+/// write, it continues in the background.
 pub fn timed_out(limit: Duration) -> Failure {
     let why = format!("receiving and processing the request took longer than {limit:?}");
     with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
 }
 
-/// Returns the error for a handler that panicked at an unknown point in its work.
+/// Returns the error for a request whose handler panicked. The outcome of a write is unknown.
 pub fn panicked() -> Failure {
     let why = "this is a bug in kvd; the node's log has the details".into();
     let mut failure =
@@ -38,15 +39,15 @@ pub fn panicked() -> Failure {
     failure
 }
 
-/// Runs the work of a request, and turns a panic in it into [`panicked`].
+/// Runs the request future `work`, and converts a panic into the [`handler_panicked`] error.
 pub fn catch_panic<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> impl Future<Output = Result<T, Failure>> {
     panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
 }
 
-/// Returns the error for a request sent by a web page on another origin. Browsers do not always
-/// name that origin.
+/// Returns the error for a cross-origin browser request. `origin` is `None` if the browser did not
+/// send an `Origin` header.
 pub fn cross_origin(origin: Option<&str>) -> Failure {
     let why = match origin {
         Some(origin) => format!("the request came from a web page at {origin:?}"),
@@ -56,10 +57,10 @@ pub fn cross_origin(origin: Option<&str>) -> Failure {
     forbidden("cross-origin request rejected", why, advice)
 }
 
-/// Returns the error for a browser that reached the node under a host name that an attacker could
-/// control.
+/// Returns the error for a browser request whose `Host` header is not trusted and may indicate DNS
+/// rebinding.
 pub fn unknown_host(host: &str) -> Failure {
-    let why = format!("a browser used the unknown host {host:?}, which may be DNS rebinding");
+    let why = format!("a browser used the unknown host {host:?}, which may indicate a DNS rebinding attack");
     let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
     forbidden("host name not allowed", why, advice)
 }

@@ -1,6 +1,6 @@
-//! Shares a node fairly between connections. While only one connection is active, all of its
-//! requests run concurrently. When several are active, each is limited to a few concurrent
-//! requests, so that a burst on one connection does not delay the others.
+//! Fair scheduling of requests across connections. While only one connection is active, all of its
+//! requests run concurrently. When several connections are active, each has a small concurrency
+//! limit, so that a burst on one connection does not delay the others.
 
 use super::slow;
 use kvd_runtime::clock;
@@ -10,20 +10,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Concurrent requests allowed per connection while other connections are active: a number per CPU,
-/// and a minimum. The limit scales with CPUs because CPU time is what the other connections wait
-/// for. Lower concurrency also means smaller commit groups and lower throughput, so a lone
-/// connection is not limited, and a burst that it has already started can still delay the next
-/// connection.
+/// The per-connection concurrency limit is this value times the number of CPUs, and at least
+/// `CONCURRENCY_MIN`. It scales with the CPU count because connections compete for CPU time.
+///
+/// The limit applies only while several connections are active, because lower concurrency shrinks
+/// commit groups and reduces throughput. As a result, a burst that started while a connection was
+/// the only active one can still delay a new connection.
 const CONCURRENCY_PER_CPU: usize = 4;
 const CONCURRENCY_MIN: usize = 8;
 
 /// A connection counts as active for this long after its last request.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// Maximum time that a request waits for a permit. This is long enough to process a burst in
-/// pieces, and short enough not to matter when earlier requests are waiting for a disk or a peer.
-/// With a wait of one second, three times as many admitted requests timed out under overload.
+/// Maximum time that a request waits for a fair-share permit before it proceeds without one. The
+/// wait is long enough to spread out a burst, but adds little latency when earlier requests are
+/// blocked on a disk or a peer. With a one-second wait, three times as many admitted requests timed
+/// out under overload.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// The fair-share state common to all connections of a node.
@@ -34,8 +36,8 @@ pub struct FairShare {
     last: Mutex<Option<LastRequest>>,
 }
 
-/// The connection and time of the most recent request, and the time of the most recent request from
-/// any other connection.
+/// A record of the most recent request, used to determine whether more than one connection is
+/// active. `others_at` is the time of the latest request on any other connection.
 struct LastRequest {
     connection_id: u64,
     at: Instant,
@@ -72,8 +74,8 @@ impl FairShare {
         ConnectionShare { shared: Arc::clone(self), connection_id, permits: free }
     }
 
-    /// Records a request from `connection_id` at `now`, and returns whether no other connection has
-    /// been active recently.
+    /// Records a request from `connection_id` at `now`. Returns `true` if no other connection has
+    /// been active within the activity window.
     fn record_and_check_alone(&self, connection_id: u64, now: Instant) -> bool {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         // The most recent other connection is the one that was active just before this connection's
@@ -89,8 +91,8 @@ impl FairShare {
 }
 
 impl ConnectionShare {
-    /// Acquires a permit for one request. Returns `None` if the request may proceed without one,
-    /// because its connection is the only active one or the wait timed out.
+    /// Acquires a permit for one request. Returns `None` if the request may proceed without a
+    /// permit, either because no other connection is active or because the wait timed out.
     pub async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         // A lone connection still takes a permit if one is free, because another connection may
         // become active in the meantime.

@@ -23,9 +23,9 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// The memory that a response occupies until it is sent. The handler stores this in the response's
-/// extensions. A response that does not fit is replaced with an error, unless the request may have
-/// written data.
+/// The size in bytes of a response, which a handler stores in the response's extensions so that it
+/// is charged to the memory budget. A response that exceeds the budget is replaced with an error,
+/// unless the request may have written data.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseBytes(pub usize);
 
@@ -42,7 +42,8 @@ impl ClientMemory {
         Arc::new(Self { bytes_max, used: AtomicUsize::new(0), by_address: Mutex::default() })
     }
 
-    /// Charges `bytes` to an address if they fit, or regardless of the limits if `overdraw` is set.
+    /// Charges `bytes` to `address` and returns `true`, or returns `false` if the charge would
+    /// exceed a limit. The limits are ignored if `overdraw` is set.
     fn charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
         let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let held = self.used.load(Ordering::Relaxed);
@@ -74,12 +75,12 @@ impl ClientMemory {
     }
 }
 
-/// The memory charged to one request, released on drop. It is stored in the request's extensions,
-/// so that a task that outlives the client connection can keep it.
+/// The memory charged to one request, released on drop. The lease is stored in the request's
+/// extensions, so that a task that outlives the client connection can hold it.
 pub struct MemoryLease {
     memory: Arc<ClientMemory>,
-    /// The statistics in which to count an out-of-memory rejection, or `None` if this is not a
-    /// key-value request.
+    /// The statistics that record a rejection due to the memory limit, or `None` if the request is
+    /// not a key-value request.
     failure_stats: Option<Arc<Stats>>,
     session: Arc<Session>,
     bytes: AtomicUsize,
@@ -106,9 +107,9 @@ impl MemoryLease {
         })
     }
 
-    /// Records that the request is about to write. Its response is then sent even if it exceeds the
-    /// memory limit, because a rejection would tell the client to repeat a write that was applied.
-    /// The excess is charged, so new requests are rejected until it is released.
+    /// Marks the request as a write. The response to a write is sent even if it exceeds the memory
+    /// limit, because an error would make the client retry a write that was already applied. The
+    /// excess is still charged, so new requests are rejected until it is released.
     pub fn begin_write(&self) {
         self.is_write.store(true, Ordering::Relaxed);
     }
@@ -124,7 +125,8 @@ impl MemoryLease {
         taken
     }
 
-    /// Counts and returns an overload error for a request that does not fit in the budget.
+    /// Returns an overload error for a request that exceeds the memory budget, and counts the
+    /// failure in the statistics.
     fn reject(&self, why: &str) -> Failure {
         let refused = errors::overloaded(why);
         if let Some(stats) = &self.failure_stats {
@@ -133,8 +135,8 @@ impl MemoryLease {
         refused
     }
 
-    /// Records that the transfer is complete, so that processing time is not mistaken for a stalled
-    /// client.
+    /// Records that the body transfer is complete, so that the stall timeout does not apply while
+    /// the request is being processed.
     fn finish_transfer(&self) {
         self.session.remove_pending_bytes(self.in_transit.swap(0, Ordering::Relaxed));
     }
@@ -278,8 +280,9 @@ type UnreadBody = Arc<Mutex<Option<Body>>>;
 /// Maximum bytes drained from a rejected request. This exceeds the size of any valid request.
 const DRAINED_MAX: usize = 64 * 1024 * 1024;
 
-/// Reads and discards the rest of a rejected request. Data that arrives after the response counts
-/// as an HTTP/2 error, and too many of those close the connection with all of its streams.
+/// Reads and discards the remaining body of a rejected request. Otherwise, data arriving after the
+/// response would count as an HTTP/2 error, and repeated errors would close the connection and all
+/// of its streams.
 async fn drain(mut body: Body) {
     let mut bytes = 0;
     while let Some(Ok(frame)) = next_frame(&mut body).await {
@@ -306,16 +309,18 @@ impl AsRef<[u8]> for LeasedBytes {
     }
 }
 
-/// Chunks smaller than this are not worth wrapping in [`LeasedBytes`].
+/// Size below which a response chunk is not wrapped in [`LeasedBytes`], because the overhead is not
+/// worthwhile.
 const SMALL_BYTES: usize = 4096;
 
-/// A request body, which is charged as it arrives, or a response body, which was charged in
-/// advance. The memory is released when the body has been consumed or dropped.
+/// An HTTP body whose bytes are charged to a memory lease. A request body is charged as it arrives,
+/// and a response body is charged in advance. The memory is released when the body is consumed or
+/// dropped.
 struct LeasedBody {
     body: Body,
     lease: Arc<MemoryLease>,
     is_request: bool,
-    /// Receives the body if it is dropped before being read to the end.
+    /// The slot that receives the unread remainder of the body if the body is dropped early.
     rest: Option<UnreadBody>,
 }
 
@@ -384,7 +389,7 @@ mod tests {
     use std::time::Duration;
     use tower::service_fn;
 
-    /// A body of four-byte frames that counts how many have been read.
+    /// A test body that yields four-byte frames and counts the frames that have been read.
     struct Frames {
         left: usize,
         frames_read: Arc<AtomicUsize>,

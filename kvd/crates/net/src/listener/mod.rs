@@ -58,8 +58,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 /// The greeting that both sides exchange at the start of a peer link. Neither HTTP nor TLS starts
-/// with these bytes. An older node that supports only gRPC links responds with HTTP, which is how
-/// it is detected.
+/// with these bytes. An older node that supports only gRPC links replies to the greeting with HTTP,
+/// which lets the connecting node detect it.
 pub const LINK_GREETING: &[u8] = b"\0kvd link 1\n";
 
 /// Time limit for a TLS handshake.
@@ -75,7 +75,7 @@ const NODE_HANDSHAKES_MAX: usize = 256;
 /// the others.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
-/// Maximum connections delayed by the connection rate limit, per address and in total. Excess
+/// Maximum number of connections that the rate limiter may delay, per address and in total. Excess
 /// connections are closed immediately.
 const WAITING_PER_ADDRESS_MAX: u32 = 32;
 const WAITING_MAX: usize = 256;
@@ -90,7 +90,8 @@ const ACCEPTED_MAX: usize = 64;
 /// Delay after an accept error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The reason for closing a connection whose certificate was trusted when it was opened.
+/// The close reason for a connection whose certificate has become untrusted since the connection
+/// was opened.
 const NOT_TRUSTED: &str = "its certificate is no longer trusted";
 
 /// Minimum interval between log lines for the same address and rejection reason.
@@ -113,7 +114,7 @@ pub struct Limits {
     pub age: Duration,
 }
 
-/// Identifies the IP addresses of cluster members, as far as they are known.
+/// A lookup that determines whether an IP address belongs to a known cluster member.
 pub trait MemberLookup: Send + Sync + 'static {
     /// Returns whether `address` belongs to a cluster member.
     fn is_member(&self, address: IpAddr) -> bool;
@@ -125,7 +126,7 @@ pub struct AcceptedConnections {
     pub nodes: mpsc::Receiver<io::Result<Incoming>>,
     /// Connections from clients.
     pub clients: mpsc::Receiver<io::Result<Incoming>>,
-    /// Connections from either queue that opened with the link greeting instead of HTTP.
+    /// Node and client connections that started with the peer link greeting instead of HTTP.
     pub links: mpsc::Receiver<InboundLink<Stream>>,
 }
 
@@ -213,7 +214,8 @@ impl Listener {
         AcceptedConnections { nodes: nodes_in, clients: clients_in, links: links_in }
     }
 
-    /// Closes connections that are no longer trusted after each certificate reload.
+    /// Waits for certificate reloads, and after each reload closes the connections whose
+    /// certificates are no longer trusted.
     async fn watch_certificates(self: Arc<Self>, mut reloads: watch::Receiver<u64>) {
         while reloads.changed().await.is_ok() {
             self.close_untrusted();
@@ -325,8 +327,9 @@ impl Listener {
         }
     }
 
-    /// Reserves a handshake slot for a new connection, or returns the reason for rejecting it. A
-    /// plaintext connection has no handshake to stall, so it gets its connection slot immediately.
+    /// Reserves a slot for a new connection, or returns the reason for rejecting the connection. A
+    /// TLS connection gets a handshake slot. A plaintext connection has no handshake, so it gets a
+    /// connection slot immediately.
     fn reserve_slot(
         self: &Arc<Self>,
         address: IpAddr,
@@ -356,8 +359,8 @@ impl Listener {
         Ok(HandshakeSlot { _permit: permit, _counted: counted })
     }
 
-    /// Reserves a slot for a connection that the rate limit delays, or returns the reason why none
-    /// is available.
+    /// Reserves a waiting slot for a rate-limited connection, or returns the reason for rejecting
+    /// the connection.
     fn reserve_waiting_slot(&self) -> Result<OwnedSemaphorePermit, String> {
         let slot = Arc::clone(&self.waiting).try_acquire_owned();
         slot.map_err(|_| {
@@ -365,8 +368,8 @@ impl Listener {
         })
     }
 
-    /// Completes the TLS handshake, if any, and reserves a connection slot. Returns the reason on
-    /// failure.
+    /// Completes the TLS handshake, if any, and reserves a connection slot. On failure, returns the
+    /// reason for rejecting the connection.
     async fn establish(
         self: &Arc<Self>,
         stream: std::net::TcpStream,
@@ -417,8 +420,8 @@ impl Listener {
         Ok(EstablishedConnection { stream, session, slot, is_node })
     }
 
-    /// Wraps an established connection for serving on the current runtime. `moves` indicates that
-    /// its handshake ran on the other runtime.
+    /// Prepares an established connection to be served on the current runtime. `changes_runtime`
+    /// indicates that the handshake ran on a different runtime.
     fn prepare_for_serving(
         &self,
         established: EstablishedConnection,
@@ -450,9 +453,9 @@ impl Listener {
         sessions.push(Arc::downgrade(session));
     }
 
-    /// Reserves a connection slot. A node authenticated by certificate needs none, because the
-    /// number of members bounds those connections. Without TLS, connections from a member's address
-    /// are counted separately from client connections.
+    /// Reserves a connection slot. A node that authenticated with a certificate needs no slot,
+    /// because the cluster size bounds the number of such connections. Without TLS, connections
+    /// from a member's address are counted separately from client connections.
     fn reserve_connection_slot(
         self: &Arc<Self>,
         address: IpAddr,
@@ -481,7 +484,8 @@ impl Listener {
     }
 }
 
-/// Logs rejected connections, emitting each distinct line at most once per `LOG_INTERVAL`.
+/// A rate-limited log of rejected connections, which emits each distinct line at most once per
+/// `LOG_INTERVAL`.
 #[derive(Default)]
 pub struct ThrottledLog(Mutex<HashMap<String, Instant>>);
 
@@ -505,7 +509,7 @@ struct EstablishedConnection {
     is_node: bool,
 }
 
-/// The reservation given to a newly arrived connection.
+/// The admission decision for a new connection: admitted immediately, or delayed by the rate limit.
 enum Arrival {
     Admitted(Reservation),
     /// The connection is delayed by the rate limit and holds a waiting slot.
@@ -530,7 +534,7 @@ struct ConnectionSlot {
     _counted: AddressCountGuard,
 }
 
-/// Counts connections or handshakes per IP address.
+/// The number of open connections or handshakes for each IP address.
 #[derive(Clone, Default)]
 struct AddressCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
@@ -589,8 +593,8 @@ async fn accept_tls(
         .map_err(|error| format!("rejected: the client {}", proto::tls::words(&error)))
 }
 
-/// Tells a plaintext client, in its own HTTP version, that this port requires TLS. `kvctl` matches
-/// on the text "speaks TLS".
+/// Sends a plaintext client an error stating that this port requires TLS, using the client's HTTP
+/// version. `kvctl` matches on the text "speaks TLS".
 async fn reject_plaintext(stream: &mut TcpStream) {
     const MESSAGE: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
     let mut received = [0; PREFACE.len()];

@@ -41,9 +41,11 @@ pub enum ClientRequest {
 
 impl Protocol {
     /// Detects the protocol of a request. A request is gRPC only if its method, path and content
-    /// type all say so. The content type alone proves nothing, because an HTTP client may store a
-    /// value of any type. The path alone is not enough either: a web page can post to it, but
-    /// cannot send this type without a preflight.
+    /// type all match gRPC.
+    ///
+    /// The content type alone is insufficient, because an HTTP client may store a value with any
+    /// content type. The path alone is also insufficient, because a web page can POST to a gRPC
+    /// path. A page cannot send the gRPC content type without a CORS preflight.
     pub fn from_request<B>(request: &Request<B>) -> Self {
         let is_grpc = request.method() == Method::POST
             && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc_content_type)
@@ -64,7 +66,7 @@ impl Protocol {
         Some(if is_read { ClientRequest::Read } else { ClientRequest::Write })
     }
 
-    /// Returns whether the request calls the gRPC service that only nodes use.
+    /// Returns whether the request calls the internal node-to-node gRPC service.
     pub fn is_from_peer<B>(self, request: &Request<B>) -> bool {
         self == Self::Grpc && request.uri().path().starts_with("/kvd.v1.Replica/")
     }
@@ -78,8 +80,8 @@ impl Protocol {
         }
     }
 
-    /// Returns whether the request body can be drained regardless of the response, because it is a
-    /// single message and does not wait for `100 Continue`.
+    /// Returns whether the request body can safely be drained after a rejection. This requires that
+    /// the body is a single message and that the client is not waiting for `100 Continue`.
     pub fn can_drain_body<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => request.uri().path().starts_with("/kvd.v1."),
@@ -96,8 +98,8 @@ impl Protocol {
     }
 }
 
-/// Returns whether a path has the form `/package.Service/Method`, which no path of the HTTP API
-/// has.
+/// Returns whether a path has the gRPC form `/package.Service/Method`. No HTTP API path has this
+/// form.
 pub fn is_grpc_path(path: &str) -> bool {
     let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     parts.is_some_and(|(service, method)| service.contains('.') && !method.contains('/'))

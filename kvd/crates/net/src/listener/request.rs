@@ -1,4 +1,5 @@
-//! Rules that apply to every request on every path, around its handler.
+//! Middleware that wraps the handler of every request: browser checks, time limits, panic
+//! containment and HEAD handling.
 
 use super::browser::BrowserPolicy;
 use super::failures;
@@ -20,10 +21,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
-/// Time limit from a request's headers to its response's headers. Longer than any request deadline.
+/// Maximum time between receiving a request's headers and sending the response headers. It is
+/// longer than any request deadline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A service that responds to every request.
+/// An infallible, cloneable HTTP service that handles the requests on a port.
 pub trait Handler:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
     + Clone
@@ -71,7 +73,8 @@ pub(super) async fn handle(
     response
 }
 
-/// Turns a response to GET into a response to HEAD. hyper does this only for HTTP/1.1.
+/// Removes the body from a GET response to produce the HEAD response. hyper does this automatically
+/// only for HTTP/1.1.
 fn remove_body(response: &mut Response<Body>) {
     let body = std::mem::take(response.body_mut());
     if let Some(length @ 1..) = body.size_hint().exact() {
@@ -122,8 +125,8 @@ async fn call(
     Ok(response)
 }
 
-/// A request body that fails instead of waiting past its deadline. It needs no timer, because
-/// [`with_time_limit`] wakes the reading task at that deadline.
+/// A request body that returns an error if it is still incomplete at its deadline. It needs no
+/// timer, because [`call_with_time_limit`] wakes the reading task at the deadline.
 struct Upload {
     body: Body,
     deadline: Instant,

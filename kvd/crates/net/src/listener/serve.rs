@@ -1,7 +1,8 @@
 //! Serves HTTP/1.1 and HTTP/2 on accepted connections.
 //!
-//! This uses hyper directly because tonic's server treats every request as gRPC: it reports a timeout
-//! as `200 OK` with a `grpc-status` header, which an HTTP client takes for success.
+//! This module uses hyper directly because tonic's server treats every request as gRPC. For
+//! example, tonic reports a timeout as `200 OK` with a `grpc-status` header, which an HTTP client
+//! would interpret as success.
 
 use super::Incoming;
 use super::browser::BrowserPolicy;
@@ -21,14 +22,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::transport::server::Connected;
 
-/// Concurrent streams per connection. This is half of the lowest admission limit, so that one
-/// connection cannot exclude all others. Further requests wait at the client.
+/// Maximum concurrent streams per connection. The value is half of the minimum admission limit, so
+/// that one connection cannot starve the others. Additional requests queue at the client.
 const STREAMS_MAX: u32 = 128;
 
 /// Maximum size of an HTTP/2 request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// Streams that a client may open and reset before they are accepted. One more closes its connection.
+/// Maximum number of streams that a client may reset before the server has accepted them. Exceeding
+/// the limit closes the connection.
 const RESETS_MAX: usize = 20;
 
 /// The HTTP server of one port.

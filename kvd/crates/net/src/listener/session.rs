@@ -29,7 +29,7 @@ const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Time limit for the headers of an HTTP/1.1 request, counted from their first byte.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
-/// The value of `Session::head_started_ms` while no request headers are arriving.
+/// The sentinel value of `Session::head_started_ms` when no request headers are being received.
 const NO_HEAD: u64 = u64::MAX;
 
 /// A connection with pending request or response data is closed if it transfers less than
@@ -37,8 +37,8 @@ const NO_HEAD: u64 = u64::MAX;
 const STALL_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 
-/// Time that in-flight requests get to finish after a connection reaches its maximum age. The grace
-/// period never exceeds that age.
+/// Grace period for in-flight requests after a connection reaches its maximum age. It is capped at
+/// the maximum age.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a connection's timeouts.
@@ -47,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Length of the HTTP/2 preface in bytes.
 const PREFACE_BYTES: u64 = 24;
 
-/// The state of one connection, shared by everything that serves it.
+/// The state of one connection, shared by all tasks that serve the connection.
 pub struct Session {
     /// The remote socket address.
     pub from: SocketAddr,
@@ -62,9 +62,10 @@ pub struct Session {
     in_flight: AtomicU32,
     /// The bytes charged for requests and responses that are being transferred.
     pending_bytes: AtomicUsize,
-    /// Milliseconds after `opened` at which a request last began or ended.
+    /// The time at which a request last began or ended, in milliseconds since `opened`.
     active_ms: AtomicU64,
-    /// Milliseconds after `opened` at which an incomplete HTTP/1.1 request head began to arrive.
+    /// The time at which the first byte of the pending HTTP/1.1 request headers arrived, in
+    /// milliseconds since `opened`.
     head_started_ms: AtomicU64,
     /// Whether the connection began with something other than the HTTP/2 preface.
     is_http1: AtomicBool,
@@ -84,8 +85,9 @@ struct Identity {
 }
 
 impl Session {
-    /// Creates the state for a new connection. `is_node` indicates a node certificate. Without TLS
-    /// it is always true, because any connection may be from a node.
+    /// Creates the state for a new connection. `is_node` indicates that the remote side presented a
+    /// node certificate. Without TLS, `is_node` is always true, because nodes cannot be
+    /// distinguished from clients.
     pub fn new(
         from: SocketAddr,
         is_node: bool,
@@ -165,7 +167,8 @@ impl Session {
         self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
     }
 
-    /// Records bytes read from the connection. On HTTP/1.1, bytes between requests start a request head.
+    /// Records bytes read from the connection. On an idle HTTP/1.1 connection, this starts the
+    /// request header timeout.
     fn record_received(&self, bytes: &[u8]) {
         let offset = self.read.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         if offset < PREFACE_BYTES
@@ -216,8 +219,8 @@ impl Session {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
 
-    /// Returns the reason for closing the connection now, if there is one. `progress` tracks when
-    /// the connection last transferred enough data.
+    /// Returns the reason for closing the connection if a timeout has expired or a close was
+    /// requested. `progress` records when the connection last met the minimum transfer rate.
     fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
         if let Some(why) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
             return Some(why);
@@ -278,7 +281,7 @@ pub struct ProtocolDetection<S> {
     pub links: mpsc::Sender<InboundLink<S>>,
 }
 
-/// An inbound connection from a node that is opening a peer link.
+/// An inbound connection on which another node has started the peer link handshake.
 pub struct InboundLink<S> {
     /// The stream that carries the link.
     pub stream: GuardedStream<S>,
@@ -319,9 +322,9 @@ impl<S> GuardedStream<S> {
         }
     }
 
-    /// Inspects the first bytes, and hands off a peer link or rejects an unexpected TLS handshake.
-    /// Returns `true` if the connection is not HTTP, in which case the HTTP server sees it as
-    /// closed.
+    /// Inspects the first bytes of the connection, and either hands off a peer link or rejects an
+    /// unexpected TLS handshake. Returns `true` if the connection is not HTTP, in which case the
+    /// HTTP server sees it as closed.
     fn divert_non_http(&mut self, detection: ProtocolDetection<S>, received: &[u8]) -> bool {
         const HANDSHAKE: u8 = 22;
         if received[0] == LINK_GREETING[0] {

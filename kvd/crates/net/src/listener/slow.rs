@@ -1,5 +1,5 @@
-//! The slow request log, which shows where the time was spent. It covers client requests and the
-//! work that this node does for requests coordinated by its peers.
+//! The slow request log, which breaks down the latency of each slow request. It covers both client
+//! requests and calls from peers.
 
 use super::trace::Trace;
 use crate::errors::{Failure, format_key};
@@ -39,7 +39,7 @@ pub struct RequestSummary {
 /// The replicas that took part in a request, and the name of its coordinator.
 pub type Participants<'a> = (&'a [ReplicaAnswer], &'a str);
 
-/// A description of work that this node does for a request received by another node.
+/// The description of a peer's call in the slow request log.
 #[derive(Clone, Debug)]
 pub struct PeerCallSummary {
     /// The kind of work.
@@ -74,7 +74,8 @@ pub enum PeerCallKind {
 }
 
 impl PeerCallKind {
-    /// Returns the log name of this kind of work, and a label for where its time is spent.
+    /// Returns two labels for the slow request log: the name of the call, and the resource that it
+    /// waits for.
     fn labels(self) -> (&'static str, &'static str) {
         match self {
             Self::Read => ("read", "local disk"),
@@ -110,8 +111,8 @@ impl SlowRequestLog {
         self.threshold_ms.store(after_ms, Ordering::Relaxed);
     }
 
-    /// Returns whether a request that started at `began` would be logged if it ended now. Its reply
-    /// must then include the per-replica results.
+    /// Returns whether a request that started at `began` has exceeded the slow request threshold.
+    /// The reply to a slow request must include per-replica results for the log.
     pub fn is_slow(&self, began: Instant) -> bool {
         self.exceeds_threshold(began.elapsed())
     }
@@ -121,9 +122,9 @@ impl SlowRequestLog {
         after_ms > 0 && took.as_millis() > after_ms.into()
     }
 
-    /// Records the end of a peer's call, and logs the call if it was slow. `began` is when the call
-    /// left the queue. `outcome` is `None` if it timed out. `names` returns the names of the
-    /// calling node and the keyspace.
+    /// Records the completion of a peer's call, and logs the call if it was slow. `began` is the
+    /// time at which the call was dequeued. `outcome` is `None` if the call timed out. `names`
+    /// returns the names of the calling node and the keyspace.
     pub fn record_peer_call(
         &self,
         part: &PeerCallSummary,
@@ -161,8 +162,8 @@ impl SlowRequestLog {
         }
     }
 
-    /// Runs a client request and logs it if it was slow. `parts` extracts the replicas and
-    /// coordinator from the reply, and `own_name` returns this node's name.
+    /// Runs a client request and logs it if it was slow. `parts` extracts the participating
+    /// replicas and the coordinator from the reply, and `own_name` returns this node's name.
     pub async fn track<T>(
         &self,
         summary: RequestSummary,
@@ -195,8 +196,9 @@ impl SlowRequestLog {
         outcome
     }
 
-    /// Applies the log's rate limit. Returns `None` if the line must be suppressed. Otherwise
-    /// returns the number of lines suppressed since the last one, if any.
+    /// Applies the log's rate limit. Returns `None` if the line must be suppressed. Otherwise, the
+    /// inner value is the number of lines suppressed since the last logged line, or `None` if there
+    /// were none.
     fn try_log(&self, now: Instant) -> Option<Option<u64>> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
@@ -215,8 +217,8 @@ fn format_ms(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1e3)
 }
 
-/// Formats the queue wait and each replica's latency. The coordinator is named only if it was
-/// another node and the request succeeded.
+/// Formats the queue wait and each replica's latency. The coordinator's name is included only if
+/// the request succeeded and was coordinated by another node.
 fn format_time_breakdown(
     turn: Duration,
     replicas: &[ReplicaAnswer],

@@ -5,8 +5,9 @@ use http::{Extensions, HeaderMap};
 use kvd_runtime::clock;
 use std::time::{Duration, Instant};
 
-/// The node responds 5% of the timeout before the client's deadline, but at most this much earlier,
-/// so that the client receives a detailed error instead of a plain timeout.
+/// Upper bound on the deadline margin, which is otherwise 5% of the timeout. The node responds this
+/// long before the client's deadline, so that the client receives a detailed error instead of a
+/// generic timeout.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// The time by which the node must respond. It is stored in the extensions of requests that have a
@@ -15,7 +16,8 @@ const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
 pub struct ResponseDeadline(Instant);
 
 impl ResponseDeadline {
-    /// Computes the deadline from the headers of a request that has just started to arrive.
+    /// Computes the response deadline from the `grpc-timeout` header, measured from now. Returns
+    /// `None` if the header is missing or invalid.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let timeout = grpc_timeout(headers)?;
         Some(Self(clock::now() + timeout.saturating_sub(DEADLINE_MARGIN_MAX.min(timeout / 20))))
@@ -27,8 +29,8 @@ pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// Returns the remaining time for a request in milliseconds, given its extensions and the timeout
-/// in its body. Zero means the node's default.
+/// Returns the effective timeout of a request in milliseconds: the shorter of `requested_ms` and
+/// the time until the deadline stored in `extensions`. Zero selects the node's default timeout.
 pub fn timeout_ms(from: &Extensions, requested_ms: u32) -> u32 {
     let deadline = from.get::<ResponseDeadline>();
     min_timeout(

@@ -12,18 +12,19 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-/// The trace context of a request. It is stored in the extensions of requests that have one.
+/// The W3C trace context of a request. It is stored in the extensions of each request that has a
+/// `traceparent` header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Trace {
     id: u128,
-    /// The ID of the span that is the parent of further work for this request.
+    /// The ID of the current span, which becomes the parent of any spans created for this request.
     span: u64,
     /// The parent of `span`, set only if this node created `span` and will export it.
     parent: Option<u64>,
     flags: u8,
 }
 
-/// The trace flag with which the client asks for the request to be recorded.
+/// The W3C `sampled` trace flag, which a client sets to have the request's spans recorded.
 const SAMPLED: u8 = 1;
 
 tokio::task_local! {
@@ -51,13 +52,13 @@ impl Trace {
         (is_valid && id != 0 && span != 0).then_some(trace)
     }
 
-    /// Converts the trace context sent with a peer's call.
+    /// Creates a trace context from the wire form that a peer sent with its call.
     pub fn from_peer(wire: &v1::Trace) -> Self {
         let id = u128::from(wire.id_high) << 64 | u128::from(wire.id_low);
         Self { id, span: wire.span, parent: None, flags: wire.flags as u8 }
     }
 
-    /// Returns the current request's trace context in the form sent with calls to peers.
+    /// Returns the current request's trace context in wire form, for inclusion in calls to peers.
     pub fn for_peer() -> Option<Box<v1::Trace>> {
         let Self { id, span, flags, .. } = Self::current()?;
         let (id_high, id_low) = ((id >> 64) as u64, id as u64);

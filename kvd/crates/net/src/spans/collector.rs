@@ -1,5 +1,5 @@
-//! Exports spans to an OpenTelemetry collector using OTLP over gRPC. One background thread sends
-//! them. Spans are dropped if it falls behind, so requests never wait for it.
+//! Exports spans to an OpenTelemetry collector using OTLP over gRPC. A background thread sends the
+//! spans. If the thread falls behind, spans are dropped so that requests are never blocked.
 
 use super::{ENDPOINTS, Span, first_env_value};
 use kvd_runtime::clock;
@@ -73,7 +73,8 @@ fn resource(address: &str) -> Resource {
         .build()
 }
 
-/// Queues a span that ends now for export, or drops it if the queue is full.
+/// Queues a span for export, using the current time as its end time. Drops the span if the queue is
+/// full.
 pub fn export(span: Span) {
     let Some(collector) = COLLECTOR.get() else { return };
     let Span { trace, id, parent: under, flags, name, keyspace, took, failed } = span;

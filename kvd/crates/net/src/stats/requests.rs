@@ -1,4 +1,4 @@
-//! Client requests by keyspace, kind and outcome, for the metrics.
+//! Metrics for client requests, broken down by keyspace, request kind and outcome.
 
 use arc_swap::ArcSwap;
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of keyspaces that are counted by name. The rest share one entry, which bounds
-/// metric cardinality in clusters with many keyspaces.
+/// Maximum number of keyspaces that get their own metrics entry. All other keyspaces share one
+/// entry, which bounds metric cardinality.
 pub const NAMED_MAX: usize = 100;
 
 /// The number of error code counters. Higher codes share the last counter.
@@ -104,8 +104,8 @@ impl RequestStats {
         self.0.load().get(name).into_iter().for_each(count);
     }
 
-    /// Returns the statistics by keyspace. Keyspaces without an entry of their own are under the
-    /// empty name.
+    /// Returns the statistics for each keyspace. Keyspaces that have no dedicated entry are
+    /// aggregated under the empty name.
     pub fn all(&self) -> Arc<BTreeMap<String, KeyspaceRequestStats>> {
         self.0.load_full()
     }
