@@ -377,7 +377,7 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     let mut what =
         format!("{verb} {key} needed {requested}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
-        what += " , but cannot determine whether the key exists because no in-sync primary replica \
+        what += ", but cannot determine whether the key exists because no in-sync primary replica \
              responded";
     }
     let failed_replicas: Vec<String> = replicas
