@@ -7,13 +7,13 @@ type Erased = Box<dyn Any + Send>;
 
 /// Starts `work` immediately on tokio's blocking pool, like [`tokio::task::spawn_blocking`].
 ///
-/// The closure and its result are boxed, because tokio otherwise generates a copy of its task
-/// machinery for every call site.
+/// The closure and its result are boxed to reduce code size. Without boxing, tokio's task
+/// implementation would be monomorphized for every call site.
 pub fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send + 'static {
     let task = spawn_erased(Box::new(move || Box::new(work())));
-    async move { Ok(*task.await?.downcast().expect("the task returns a T")) }
+    async move { Ok(*task.await?.downcast().expect("the blocking task returned a value of an unexpected type")) }
 }
 
 fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {

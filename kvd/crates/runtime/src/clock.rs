@@ -1,4 +1,5 @@
-//! The daemon's only source of time and randomness. Decision logic receives both as arguments.
+//! The daemon's only source of time and randomness. Protocol logic does not call this module, and
+//! instead receives times and random values as arguments.
 
 use std::cell::RefCell;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -7,7 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 /// request needs only a few bytes, and each system call takes microseconds.
 const RANDOM_BUFFER_BYTES: usize = 512;
 
-/// A buffer of random bytes, and the number of them that have been used.
+/// A buffer of random bytes, with a count of the bytes that have already been consumed.
 struct RandomBuffer {
     bytes: [u8; RANDOM_BUFFER_BYTES],
     used: usize,
@@ -18,13 +19,14 @@ thread_local! {
         const { RefCell::new(RandomBuffer { bytes: [0; RANDOM_BUFFER_BYTES], used: RANDOM_BUFFER_BYTES }) };
 }
 
-/// Returns the wall clock time in Unix milliseconds. Use it only for display, dot counters,
-/// last-write-wins ranks and value expiry, and for no other decision.
+/// Returns the wall clock time in Unix milliseconds. Use wall clock time only for display, dot
+/// counters, last-write-wins ranks and value expiry. No other logic may depend on it.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Returns the wall clock time as a [`SystemTime`], which span export requires.
+/// Returns the wall clock time as a [`SystemTime`], which is the type required for exporting
+/// tracing spans.
 pub fn system_time() -> SystemTime {
     SystemTime::now()
 }

@@ -2,7 +2,8 @@
 
 use crate::stderr::{self, LogFormat};
 
-/// Log targets of released versions, and the modules that now log their messages.
+/// A mapping from the log targets used in earlier releases to the modules that now emit the same
+/// messages.
 const RELEASED_TARGETS: &[(&str, &[&str])] = &[
     ("kvd::access", &["kvd_net::access"]),
     ("kvd::cluster", &["kvd_cluster", "kvd_coordinator", "kvd_maintenance"]),
@@ -55,7 +56,8 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
     started.map_err(|error| error.to_string())
 }
 
-/// Translates the targets of released versions, which would otherwise match nothing.
+/// Rewrites a log filter by replacing targets from earlier releases with their current names. The
+/// old targets would otherwise match nothing.
 fn with_current_targets(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',') {

@@ -1,16 +1,16 @@
-//! The panic policy: a panic fails one request if shared state is known to be sound, and otherwise
-//! aborts the process.
+//! The panic policy. A panic fails only the current request if shared state is known to be intact.
+//! Any other panic aborts the process.
 //!
-//! Aborting is the default, because a node in an unknown state must not keep serving as a replica. But
-//! clients and peers retry on other nodes, so a request that always panics could stop the whole cluster.
-//! A panic is therefore contained if both of these conditions hold:
+//! Aborting is the default, because a node in an unknown state must not keep serving as a replica.
+//! However, clients and peers retry on other nodes, so a request that always panics could bring
+//! down the whole cluster. A panic is therefore contained if both of these conditions hold:
 //!
-//! - It happens inside [`contain`]. Storage threads, background loops and the tasks that change the
-//!   cluster never run there.
-//! - It is not raised by a module that maintains shared state, even if a request called that module, nor
-//!   by anything that runs under a [`fail_stop`] guard.
+//! - It occurs inside [`contain`]. Storage threads, background loops and tasks that reconfigure the
+//!   cluster never run inside it.
+//! - It does not originate in a module that maintains shared state, or in code that runs under a
+//!   [`FailStopGuard`]. Such a panic aborts the process even if a request made the call.
 //!
-//! Unwinding then drops the request's state, as a timeout or a client disconnect would.
+//! Unwinding then drops the request's state, just as a timeout or a client disconnect would.
 
 use crate::stderr;
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -22,8 +22,8 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-/// The source paths, relative to the `kvd` directory, in which a panic can be contained. A new module is
-/// fail-stop until it is listed here.
+/// The source paths, relative to the `kvd` directory, in which a panic can be contained. A panic in
+/// any other kvd module aborts the process, so new modules are fail-stop by default.
 const REQUEST_CODE: [&str; 13] = [
     "crates/cluster/src/proposer",
     "crates/cluster/src/replica/",
@@ -45,11 +45,12 @@ static CONTAINED: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     /// Whether this thread is inside [`contain_sync`].
     static IS_CONTAINING: Cell<bool> = const { Cell::new(false) };
-    /// The panic that is unwinding. It is logged afterwards, when the thread holds no locks.
+    /// The report for the panic that is currently unwinding. It is logged after unwinding, when the
+    /// thread holds no locks.
     static REPORT: Cell<Option<PanicReport>> = const { Cell::new(None) };
 }
 
-/// The work panicked, and the panic has been logged and counted.
+/// The error returned when a request's work panics. The panic has already been logged and counted.
 #[derive(Clone, Copy, Debug)]
 pub struct Panicked;
 
@@ -59,7 +60,8 @@ struct PanicReport {
     backtrace: Backtrace,
 }
 
-/// Installs the policy. `is_handled` returns whether the current thread catches its panics by other means.
+/// Installs the panic hook that enforces the panic policy. `is_handled` must return whether the
+/// current thread catches its own panics, in which case the policy does not apply.
 pub fn install_hook(is_handled: fn() -> bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -83,7 +85,7 @@ pub fn install_hook(is_handled: fn() -> bool) {
     }));
 }
 
-/// Runs the work of a request, and catches a panic in it.
+/// Runs a request's future, and converts a containable panic into an error.
 pub fn contain<F: Future + Unpin>(
     mut work: F,
 ) -> impl Future<Output = Result<F::Output, Panicked>> {
@@ -93,7 +95,8 @@ pub fn contain<F: Future + Unpin>(
     })
 }
 
-/// Like [`contain`], for synchronous work.
+/// Runs a synchronous closure, and converts a containable panic into an error. This is the
+/// synchronous version of [`contain`].
 pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
     let outer = IS_CONTAINING.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
@@ -109,12 +112,14 @@ pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
     })
 }
 
-/// Makes every panic on this thread abort until the guard is dropped, including one raised by a library.
+/// Disables panic containment on this thread until the returned guard is dropped. In the meantime,
+/// any panic aborts the process, including a panic in a library.
 pub fn fail_stop() -> FailStop {
     FailStop { was_containing: IS_CONTAINING.replace(false), _not_send: PhantomData }
 }
 
-/// The guard of [`fail_stop`]. It is not `Send`, so a task cannot hold it across an await.
+/// The guard returned by [`enter_fail_stop`]. It is not `Send`, so a task cannot hold it across an
+/// await point.
 #[must_use]
 pub struct FailStop {
     was_containing: bool,
@@ -132,8 +137,8 @@ pub fn contained_count() -> u64 {
     CONTAINED.load(Ordering::Relaxed)
 }
 
-/// Fault injection for tests. If `KVD_INJECT_PANICS` is set, panics at the caller's location when `key` is
-/// `panic-at-POINT`. Without debug assertions this function is empty.
+/// Injects a panic for tests. Panics at the caller's location if `KVD_INJECT_PANICS` is set and
+/// `key` is `panic-at-` followed by `point`. Does nothing in builds without debug assertions.
 #[track_caller]
 #[inline]
 pub fn inject(point: &str, key: &[u8]) {
@@ -147,8 +152,8 @@ pub fn inject(point: &str, key: &[u8]) {
     let _ = (point, key);
 }
 
-/// Returns whether a panic raised in this source file can be contained. Libraries have no node
-/// state of their own.
+/// Returns whether a panic that originates in the given source file can be contained. Panics in
+/// third-party libraries can be contained, because libraries hold no node state of their own.
 fn can_contain(file: &str) -> bool {
     let source_root = file!().trim_end_matches("crates/runtime/src/panics.rs");
     let own = file.strip_prefix(source_root);

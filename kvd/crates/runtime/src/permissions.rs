@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-/// The permission bits of the group and of other users.
+/// The permission bits for the group and for other users.
 const NOT_OWNER: u32 = 0o077;
 
-/// Marks a directory that several users share, such as `/tmp`.
+/// The sticky bit, which marks a directory that several users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
 /// Returns open options that create a file with mode 0600.
@@ -18,16 +18,19 @@ pub fn private_file() -> OpenOptions {
     options
 }
 
-/// Creates a directory with mode 0700 unless it exists. Missing parents get the default mode,
-/// because they may be shared with other programs.
+/// Creates a directory with mode 0700 if it does not exist. Missing parent directories are created
+/// with the default mode, because they may be shared with other programs.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Removes group and other permissions from the entries of `dir` that `is_ours` accepts, and from `dir`
-/// itself if it contains nothing else. Skips symbolic links in `dir` and whatever another user owns,
-/// such as the root of a volume. A failure is only logged, because some file systems have no permissions.
+/// Removes group and other permissions from the files in `dir` for which `is_ours` returns `true`.
+/// If `dir` has no other entries, its own permissions are restricted too.
+///
+/// Symbolic links in `dir` are skipped, as is anything owned by another user, such as the root of a
+/// volume. Errors are logged but not returned, because some file systems do not support
+/// permissions.
 pub fn restrict_to_owner(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     match restrict_entries(dir, is_ours) {
         Ok(0) => {}
@@ -40,7 +43,8 @@ pub fn restrict_to_owner(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     }
 }
 
-/// Returns the number of files and directories changed.
+/// Restricts permissions as described in [`restrict_to_owner`], and returns the number of files and
+/// directories that were changed.
 fn restrict_entries(dir: &Path, is_ours: impl Fn(&str) -> bool) -> io::Result<usize> {
     let (mut changed, mut is_shared) = (0, false);
     for entry in fs::read_dir(dir)? {

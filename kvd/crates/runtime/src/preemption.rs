@@ -1,12 +1,13 @@
 //! Switches threads to batch scheduling while the node is under load.
 //!
-//! By default, a thread that wakes up preempts the running thread, which gives a single request the
-//! lowest latency. When no core is idle, however, threads then pass requests to each other one at a
-//! time. With `SCHED_BATCH` (see sched(7)) a woken thread waits for its turn and then finds several
-//! requests, which reduces the CPU time per request by a sixth.
+//! By default, a thread that wakes up preempts the running thread, which minimizes the latency of a
+//! single request. When no core is idle, however, this causes a context switch for every request
+//! that one thread passes to another. With `SCHED_BATCH` (see sched(7)), a woken thread does not
+//! preempt the running thread. By the time it is scheduled, several requests are waiting, and
+//! processing them together reduces the CPU time per request by about 17%.
 //!
 //! Batch scheduling is used only under load. If other programs keep all cores busy, a single put
-//! would wait for a time slice at every step and take ten times as long.
+//! would otherwise wait for a time slice at every step and take ten times as long.
 
 use crate::platform;
 use std::cell::Cell;
@@ -19,12 +20,13 @@ const BATCH: u8 = 2;
 static TARGET_POLICY: AtomicU8 = AtomicU8::new(UNSET);
 
 thread_local! {
-    /// The policy last applied to this thread. A new thread inherits its parent's policy, which is
-    /// unknown here.
+    /// The scheduling policy that was last applied to this thread. It is initially unset, because a
+    /// new thread inherits an unknown policy from its parent.
     static APPLIED_POLICY: Cell<u8> = const { Cell::new(UNSET) };
 }
 
-/// Sets whether the node is under load. Threads call [`apply_policy`] when they next wake up.
+/// Sets whether the node is under load. The change takes effect on each thread when it next wakes
+/// up and calls [`apply_policy`].
 pub fn set_loaded(is_loaded: bool) {
     match is_loaded {
         true => TARGET_POLICY.store(BATCH, Ordering::Relaxed),

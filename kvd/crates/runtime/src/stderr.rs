@@ -13,16 +13,19 @@ use tokio::sync::watch;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// The maximum size of the queued output. The writer thread may hold the same amount in addition.
+/// The maximum size of the output queue, in bytes. The writer thread may hold an additional batch
+/// of the same size while it writes.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Dropped lines are reported before the next line, or after this interval if no line follows.
+/// The maximum delay before dropped lines are reported. They are reported sooner if another line is
+/// written.
 const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time that the process waits for queued output when it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval between retries on a full pipe, if another process has made it non-blocking.
+/// The interval between write retries when standard error is a full pipe that another process has
+/// set to non-blocking mode.
 const PIPE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 static LINES: LazyLock<LineQueue> = LazyLock::new(LineQueue::default);
@@ -79,7 +82,8 @@ pub fn set_format(format: LogFormat) {
     let _ = FORMAT.set(format); // fails if the format is already set
 }
 
-/// Subscribes to the reason why log lines are being dropped. The value is empty while none are.
+/// Returns a watch receiver for the reason why log lines are being dropped. The value is an empty
+/// string while no lines are being dropped.
 pub fn drop_reason() -> watch::Receiver<String> {
     LINES.drop_reason.subscribe()
 }
@@ -120,9 +124,9 @@ struct LineQueue {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<u8>,
-    /// The number of lines dropped after `waiting` because the queue was full. No new line is
-    /// accepted until the writer has taken this count, so that the warning appears at the position
-    /// of the gap.
+    /// The number of lines that were dropped after the contents of `waiting` because the queue was
+    /// full. New lines are rejected until the writer thread has taken this count, so that the
+    /// warning appears exactly where the lines are missing.
     dropped: u64,
     is_writing: bool,
 }
@@ -177,8 +181,8 @@ impl LineQueue {
         self.set_drop_reason(if out.dropped > 0 { &out.reason } else { "" });
     }
 
-    /// Waits for queued output, and returns it with the number of lines dropped after it. If
-    /// `has_unreported_drops` is set, the wait times out and the result may be empty.
+    /// Waits for queued output. Returns the output, and the number of lines that were dropped after
+    /// it. If `has_unreported_drops` is set, the wait has a timeout and the output may be empty.
     fn take_pending(&self, has_unreported_drops: bool) -> (Vec<u8>, u64) {
         let mut queue = self.lock();
         queue.is_writing = false;
@@ -296,7 +300,7 @@ fn format_drop_warning(lines: u64, why: &str, format: LogFormat) -> String {
 mod tests {
     use super::*;
 
-    /// A writer that accepts only `capacity` more bytes.
+    /// A test writer that simulates a disk with `capacity` bytes of free space.
     struct Disk {
         contents: Vec<u8>,
         capacity: usize,

@@ -4,18 +4,18 @@ use crate::platform;
 use sd_notify::NotifyState;
 use std::os::unix::ffi::OsStrExt;
 
-/// Reports that the node accepts requests.
+/// Notifies systemd that the node is ready to accept requests.
 pub fn notify_ready() {
     notify(NotifyState::Ready);
 }
 
-/// Reports that the node has begun to shut down.
+/// Notifies systemd that the node is shutting down.
 pub fn notify_stopping() {
     notify(NotifyState::Stopping);
 }
 
-/// Sends a state notification to systemd. A failure is only logged, because the node works without
-/// a service manager.
+/// Sends a state notification to systemd. Errors are logged but not returned, because the node does
+/// not depend on a service manager.
 fn notify(state: NotifyState<'_>) {
     let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     let sent = match socket.as_bytes() {

@@ -1,9 +1,9 @@
 //! The dedicated thread pool for client requests.
 //!
-//! Peer traffic runs on separate threads, which get the larger share of a contended core. A node
-//! therefore keeps responding to its peers regardless of client load. With shared threads, overload
-//! delays replica acknowledgements until thousands of already accepted requests time out. The cost
-//! is that a request switches to the peer threads and back whenever it calls a replica.
+//! Peer traffic runs on separate threads, which have a higher CPU priority. A node therefore keeps
+//! responding to its peers regardless of client load. If the threads were shared, an overload would
+//! delay replica acknowledgements until thousands of accepted requests timed out. The cost of the
+//! separation is a switch to the peer threads and back whenever a request calls a replica.
 
 use crate::platform;
 use rustix::process::getpriority_process;
@@ -12,8 +12,8 @@ use std::io;
 use std::num::NonZero;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The niceness added to client threads. On a contended core, a client thread gets a third of the
-/// CPU share of a peer thread.
+/// The amount added to the nice value of client threads. On a contended core, a client thread gets
+/// one third as much CPU time as a peer thread.
 const CLIENT_NICENESS_OFFSET: i32 = 5;
 
 thread_local! {
@@ -25,9 +25,9 @@ pub fn is_client_thread() -> bool {
     IS_CLIENT_THREAD.get()
 }
 
-/// Returns the number of worker threads in each of the two runtimes, which together have one thread
-/// per CPU. With twice as many, the threads wake each other constantly and a request costs a sixth
-/// more.
+/// Returns the number of worker threads for each of the client and peer runtimes. Together, the two
+/// runtimes have one thread per CPU. With twice as many threads, frequent wakeups increase the CPU
+/// time per request by about 17%.
 pub fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
 }

@@ -15,11 +15,11 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
-/// The number of bytes written between syncs while a new file is zero-filled. The limit exists
-/// because concurrent syncs of other files wait for this data.
+/// The number of bytes written between syncs while a new file is zero-filled. Syncs of other files
+/// have to wait until this data is on disk, so the amount is kept small.
 const FILL_SYNC_BYTES: u64 = 2 * 1024 * 1024;
 
-/// A flat set of named files.
+/// A directory of named files, with no subdirectories.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// Returns the names of all files, in unspecified order.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -35,8 +35,8 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn len(&self, name: &str) -> io::Result<u64> {
         self.open(name)?.len()
     }
-    /// Returns the disk space allocated to a file, in bytes. For a sparse file this is less than
-    /// its length.
+    /// Returns the disk space allocated to a file, in bytes. For a sparse file, the allocated space
+    /// is less than the file length.
     fn allocated_bytes(&self, name: &str) -> io::Result<u64> {
         self.len(name)
     }
@@ -48,7 +48,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn location(&self) -> String;
 }
 
-/// The capacity and free space of a file system. A total of zero means that they are unknown.
+/// The capacity and free space of a file system. If `total_bytes` is zero, the values are unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskSpace {
     /// The capacity of the file system in bytes.
@@ -75,8 +75,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn len(&self) -> io::Result<u64>;
     /// Reads exactly `out.len()` bytes starting at `offset`.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Reads into `out` if the range is in the page cache, and returns whether it was. Otherwise
-    /// starts prefetching the range.
+    /// Reads the range into `out` and returns `true` if the range is in the page cache. Otherwise
+    /// starts prefetching the range and returns `false`.
     fn read_or_prefetch(&self, _offset: u64, _out: &mut [u8]) -> bool {
         false
     }
@@ -99,9 +99,9 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Replaces the contents of the file with `len` zero bytes and allocates their disk space
     /// immediately.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Tests whether the file can grow by `more` bytes, and leaves it unchanged. A trial allocation
-    /// is necessary because [`Disk::disk_space`] does not reflect quotas. Returns `true` if trial
-    /// allocations are not supported.
+    /// Returns whether the file can grow by `more` bytes, without changing the file. The check
+    /// attempts an allocation, because [`Disk::disk_space`] does not reflect quotas. Returns `true`
+    /// if the file system does not support preallocation.
     fn can_grow(&self, more: u64) -> io::Result<bool>;
 }
 
@@ -122,8 +122,8 @@ pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
 
 /// Implements [`DiskFile::zero_fill`] with buffered writes, for systems without direct I/O.
 ///
-/// The file is written one page at a time. Larger writes would make the page cache use larger
-/// folios, and every later write would cause a whole folio to be written back.
+/// The file is written one page at a time. Larger writes would make the kernel cache the file in
+/// larger folios, and each later small write would then write back a whole folio.
 pub fn fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     for at in (0..len).step_by(ZERO_PAGE.len()) {
         file.write_at(at, &ZERO_PAGE)?;
@@ -203,8 +203,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Runs work that may block on the disk. On a tokio worker thread, the worker's other tasks are
-/// handed to another thread first.
+/// Runs a closure that may block on disk I/O. If called on a tokio worker thread, first moves the
+/// worker's other tasks to another thread.
 fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -273,8 +273,10 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Adapts a [`DiskFile`] to redb's storage interface, and saves the first I/O error. redb returns
-/// that error only once, and afterwards reports only that an earlier operation failed.
+/// An adapter from [`DiskFile`] to redb's storage backend interface.
+///
+/// The adapter saves the first I/O error, because redb returns that error only once. Later calls
+/// report only that a previous operation failed.
 #[derive(Debug)]
 pub struct RedbBackend {
     /// The underlying database file.

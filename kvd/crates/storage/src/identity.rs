@@ -6,22 +6,25 @@
 //!
 //! # Incarnations
 //!
-//! A node that may have lost writes must not reuse the actors that created them. An incarnation
-//! therefore continues only after a clean shutdown, and only if no files have been restored from a
-//! backup since. As its last step, a clean shutdown writes the same random stop mark to the file
-//! and the database. A start that finds matching marks removes them and may resume the incarnation.
+//! A node that may have lost writes must not reuse the actors that created those writes. An
+//! incarnation therefore continues only after a clean shutdown, and only if no files have been
+//! restored from a backup since. As its last step, a clean shutdown writes the same random stop
+//! mark to the identity file and the database. If the next start finds matching marks, it removes
+//! them and may resume the incarnation.
 //!
-//! A node cannot tell by itself whether its entire directory is an older copy. Every start
-//! therefore begins a new incarnation, and resumes the previous one only after the other members
-//! confirm that they have seen no later start ([`kvd_core::membership::start`]).
+//! A node cannot detect locally that its entire directory has been restored from an older copy.
+//! Every start therefore begins a new incarnation. The previous incarnation is resumed only after
+//! the other members confirm that they have not seen a later start
+//! ([`kvd_core::membership::start`]).
 //!
 //! # Detecting data loss
 //!
-//! Every start also writes a new random boot ID to the file and the database. If the boot IDs
-//! differ, one of the two was restored from an older copy, and acknowledged writes may be missing.
-//! Writes may also be missing if the log is corrupt, the database is gone, or peers have seen a
-//! later start or log position. In all of these cases the directory persists a data-loss flag until
-//! the node is back in sync with its replicas ([`kvd_core::membership::read_eligibility`]).
+//! Every start also writes a new random boot ID to the identity file and the database. If the boot
+//! IDs differ, one of the two was restored from an older copy, and acknowledged writes may be
+//! missing. Writes may also be missing if the log is corrupt, the database is missing, or peers
+//! have seen a later start or log position. In all of these cases, a data-loss flag is persisted
+//! until the node is back in sync with the other replicas
+//! ([`kvd_core::membership::read_eligibility`]).
 
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
@@ -36,14 +39,16 @@ use std::path::{Path, PathBuf};
 
 /// The newest supported format version of the data directory. All older versions can be read.
 ///
-/// Version 1 has no boot IDs. Version 3 keeps large records in the log, whose segments an older
-/// release would recycle. Version 4 adds sorted runs, which an older release would not read.
+/// - Version 1 has no boot IDs.
+/// - Version 3 keeps large records in log segments, which an older release would recycle.
+/// - Version 4 adds sorted runs, which an older release would not read.
 ///
-/// Each version after 4 means that the next protocol level is active. A build that does not support
-/// that level rejects the directory by its version, without having to know any new key in the file.
+/// Each version after 4 indicates that the next protocol level has been activated. A build that
+/// does not support the level rejects the directory because of its version number, so no new key is
+/// needed in the identity file.
 pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
-/// The version of a directory in which no protocol level has been activated.
+/// The format version of a data directory in which no protocol level has been activated.
 const FORMAT_UNANNOUNCED: u32 = 4;
 
 const fn format_for_level(level: Level) -> u32 {
@@ -52,13 +57,12 @@ const fn format_for_level(level: Level) -> u32 {
 
 const LOCK_FILE: &str = "LOCK";
 const IDENTITY_FILE: &str = "identity.toml";
-/// A directory that exists in the root of every new ext4 volume.
+/// The name of the directory that exists in the root of every new ext4 volume.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The subdirectory that contains the log and the database.
 pub const STORE_DIR: &str = "store";
 
-/// An error that prevents a data directory from being used. The messages end with a suggested
-/// remedy.
+/// An error that prevents a data directory from being used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// Another process holds the directory's lock.
@@ -134,9 +138,9 @@ struct IdentityFile {
     stop_mark: Option<String>,
     /// Whether the database has been created. False until the first start has created it.
     born: bool,
-    /// The boot IDs that the shards may contain: that of the last start and, while it is being
-    /// written to the shards, their previous ones. Empty if the last start was by a release without
-    /// boot IDs.
+    /// The boot IDs that are valid in the shards. The list contains the ID of the last start. While
+    /// that ID is being written to the shards, the list also contains their previous IDs. It is
+    /// empty if the node was last started by a release that predates boot IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lives: Vec<String>,
     /// Whether acknowledged writes may be missing and have not been recovered from other replicas
@@ -155,12 +159,13 @@ pub struct DataDirectory {
     incarnation: Incarnation,
     /// The new incarnation created by this start.
     new_incarnation: Incarnation,
-    /// The previous incarnation, if it ended with a clean shutdown and peers have not yet confirmed
-    /// or rejected it.
+    /// The previous incarnation, while it is a candidate for resumption. It is set if the last
+    /// shutdown was clean, and cleared once peers have confirmed or rejected the incarnation.
     resumable: Option<Incarnation>,
     /// The log position recovered at this start.
     recovered_position: u64,
-    /// Whether this start has learned of a data loss, even if the data has been recovered since.
+    /// Whether a data loss has been detected since this process started. It remains set after the
+    /// data has been recovered.
     knows_loss: bool,
     _lock: File,
 }
@@ -238,8 +243,8 @@ impl DataDirectory {
         Ok(boot_id)
     }
 
-    /// Returns whether an earlier boot completed, which means that a log exists. Must be called
-    /// before [`DataDirectory::begin_boot`].
+    /// Returns whether the node has completed a previous boot, which implies that a log exists.
+    /// Must be called before [`DataDirectory::begin_boot`].
     pub fn has_booted(&self) -> bool {
         self.identity.born
             && matches!(&self.identity.lives[..], [boot_id] if *boot_id != format_boot_id(None))
@@ -252,8 +257,8 @@ impl DataDirectory {
         self.write_identity()
     }
 
-    /// Records that the entire database is missing. This start creates a new database and a new
-    /// incarnation.
+    /// Records that the entire database is missing. The node then starts with a new database and a
+    /// new incarnation.
     pub fn mark_wiped(&mut self) -> Result<(), DirectoryError> {
         self.begin_incarnation();
         self.identity.born = false;
@@ -262,7 +267,7 @@ impl DataDirectory {
         )
     }
 
-    /// Persists the data-loss flag and logs `why`. The flag stays set until
+    /// Persists the data-loss flag and logs the cause. The flag stays set until
     /// [`DataDirectory::clear_data_loss`] is called.
     pub fn record_data_loss(&mut self, why: &str) -> Result<(), DirectoryError> {
         self.set_data_loss(why);
@@ -272,7 +277,7 @@ impl DataDirectory {
     fn set_data_loss(&mut self, why: &str) {
         (self.identity.lost_data, self.knows_loss) = (true, true);
         tracing::error!(
-            why,
+            why = why,
             "possible loss of acknowledged writes; this node does not count toward read quorums \
              until it is back in sync"
         );
@@ -289,16 +294,16 @@ impl DataDirectory {
         self.identity.lost_data
     }
 
-    /// Resumes and returns the previous incarnation, if it is resumable. Call this after every
-    /// other member has confirmed that it saw no later start.
+    /// Resumes the previous incarnation and returns it, or returns `None` if it cannot be resumed.
+    /// Call this only after all other members have confirmed that they have not seen a later start.
     pub fn resume(&mut self) -> Option<Incarnation> {
         self.incarnation = self.resumable.take()?;
         Some(self.incarnation)
     }
 
-    /// Handles a peer's report that it has seen start number `later` of this node, which means that
-    /// the directory is an older copy and has lost writes. Begins and returns a new incarnation
-    /// with a higher start count.
+    /// Handles a peer's report that this node has already been started with the start count
+    /// `later`. This means that the directory was restored from an older copy and has lost writes.
+    /// Begins a new incarnation with a higher start count, and returns it.
     pub fn handle_later_start(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
         self.resumable = None;
         self.begin_incarnation();
@@ -307,9 +312,10 @@ impl DataDirectory {
         Ok(self.incarnation)
     }
 
-    /// Handles a peer's report of a log position beyond the recovered one. Either the log was
-    /// restored from a copy taken while the node was running, or its tail was lost. Returns false
-    /// if this start already knows of a data loss.
+    /// Handles a peer's report of a log position that is higher than the position this node
+    /// recovered. Either the log was restored from a copy that was taken while the node was
+    /// running, or the end of the log was lost. Returns `false` if a data loss has already been
+    /// detected since startup.
     pub fn handle_later_log_position(&mut self) -> Result<bool, DirectoryError> {
         if self.knows_loss {
             return Ok(false);
@@ -343,7 +349,8 @@ impl DataDirectory {
         Level(Level::UNANNOUNCED.0 + self.identity.format - FORMAT_UNANNOUNCED)
     }
 
-    /// Persists the active protocol level. Builds below that level can no longer open the directory.
+    /// Persists the active protocol level. Builds that do not support this level can no longer open
+    /// the directory.
     pub fn set_protocol_level(&mut self, level: Level) -> Result<(), DirectoryError> {
         let before = std::mem::replace(&mut self.identity.format, format_for_level(level));
         self.write_identity().inspect_err(|_| self.identity.format = before)
@@ -359,7 +366,7 @@ impl DataDirectory {
         self.incarnation
     }
 
-    /// Returns the description of this start that is announced to the other members.
+    /// Returns the startup information that this node announces to the other members.
     pub fn start(&self) -> Start {
         Start {
             count: self.identity.starts,
@@ -369,7 +376,7 @@ impl DataDirectory {
         }
     }
 
-    /// Returns whether the database has yet to be created.
+    /// Returns whether the directory is new, meaning that its database has not been created yet.
     pub fn is_new(&self) -> bool {
         !self.identity.born
     }
@@ -403,7 +410,7 @@ impl DataDirectory {
     }
 }
 
-/// Whether an entry with this name belongs in a data directory.
+/// Returns whether a file or subdirectory with this name belongs in a kvd data directory.
 fn is_node_file(name: &str) -> bool {
     let is_audit_log = name.starts_with("audit.") && name.ends_with(".jsonl");
     is_audit_log
@@ -471,7 +478,7 @@ fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
 
 fn parse_hex(path: &Path, digits: &str) -> Result<u128, DirectoryError> {
     u128::from_str_radix(digits, 16).map_err(|_| {
-        let why = format!("{digits:?} is not a 32-digit hexadecimal number");
+        let why = format!("invalid ID {digits:?}: expected a 32-digit hexadecimal number");
         DirectoryError::Corrupt(path.join(IDENTITY_FILE), why)
     })
 }
@@ -604,7 +611,8 @@ mod tests {
         );
     }
 
-    /// The sample files are in `kvd/tests/formats` and must never change.
+    /// Checks compatibility against the sample files in `kvd/tests/formats`, which must never
+    /// change.
     #[test]
     fn older_identity_formats_are_read_and_upgraded() {
         let identity = IdentityFile {

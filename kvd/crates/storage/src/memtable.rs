@@ -67,7 +67,7 @@ impl Memtable {
     }
 }
 
-/// The active memtable, and the frozen one that is being flushed.
+/// The active memtable, together with the frozen memtable if a flush is in progress.
 #[derive(Debug, Default)]
 pub struct Memtables {
     /// The memtable that holds the writes made since the last freeze.
@@ -89,8 +89,8 @@ impl Memtables {
         self.active.node_metadata.get(name).or_else(frozen)
     }
 
-    /// Scans both memtables for up to `limit` records in `range` that match the filter. The range
-    /// must not end before it starts.
+    /// Scans the active and frozen memtables for up to `limit` records in `range` that match
+    /// `filter`. The end of the range must not be less than its start.
     pub fn scan_chunk(
         &self,
         space: Namespace,

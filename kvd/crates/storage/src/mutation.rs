@@ -1,5 +1,7 @@
-//! Mutation fuzzing for the tests of checksummed formats. Random bytes never pass a checksum, so these
-//! tests mutate a valid encoding and recompute the checksum to reach the parser behind it.
+//! Mutation fuzzing for tests of checksummed formats.
+//!
+//! Random bytes would fail the checksum and never reach the parser. These tests therefore mutate a
+//! valid encoding and then recompute its checksum.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -10,9 +12,10 @@ const CASES: u32 = 4096;
 
 #[derive(Clone, Debug)]
 enum Edit {
-    /// Adds to a byte, which makes a length or an offset slightly wrong.
+    /// Adds a value to one byte, which typically produces a slightly wrong length or offset.
     Add(u8),
-    /// Overwrites a run of bytes, which produces extreme integers.
+    /// Overwrites a range of bytes with one value, which produces very small or very large
+    /// integers.
     Fill {
         byte: u8,
         length: usize,
@@ -32,11 +35,12 @@ impl Edit {
     }
 }
 
-/// Calls `decode` on seeded mutations of `valid`. It must recompute the checksum, use whatever it
-/// decodes, and return whether the input was accepted.
+/// Calls `decode` on deterministic random mutations of `valid`. The `decode` function must
+/// recompute the checksum, exercise the decoded value, and return whether it accepted the input.
 ///
 /// # Panics
-/// If `decode` panics, or accepts less than 20% of the mutated inputs.
+///
+/// Panics if `decode` panics or accepts less than 20% of the mutated inputs.
 pub(crate) fn fuzz(valid: &[u8], decode: impl Fn(Vec<u8>) -> bool) {
     assert!(decode(valid.to_vec()), "the unmodified encoding is rejected");
     let fill = (prop::sample::select(&[0, 0xff][..]), 1..=8_usize);

@@ -46,21 +46,23 @@ const IS_PARTIAL: u8 = 2;
 const IS_POINTER: u8 = 4;
 const IS_AMENDED: u8 = 8;
 
-/// The minimum size of a record that stays in the value log. Smaller records are stored in the
-/// database, as are records whose pointer would be more than half their size.
+/// The minimum size in bytes of a record that is kept in the value log. Smaller records are stored
+/// in the database. A record is also stored in the database if its pointer record would be more
+/// than half its size.
 const VALUE_LOG_RECORD_BYTES_MIN: usize = 256;
 
-/// The minimum object size for an amended pointer. A smaller object is rewritten and sent in full
-/// when only its metadata changes. That costs little, and spares later reads the work of applying
-/// an amendment.
+/// The minimum object size in bytes for which an amended pointer is used. When only the metadata of
+/// a smaller object changes, the object is rewritten and replicated in full. This is cheap, and
+/// later reads do not have to apply an amendment.
 const AMENDED_BYTES_MIN: usize = 1024;
 
 /// The placeholder stored for a record whose bytes have been lost entirely. It always fails
 /// verification.
 pub const LOST_RECORD: &[u8] = &[0];
 
-/// The reason why a stored record is unusable. Such a record is treated as absent: a coordinator
-/// uses a new actor for the key, and a healthy replica's copy replaces the record.
+/// The reason why a stored record is unusable. An unusable record is treated as absent: the
+/// coordinator uses a new actor for the key, and the record is replaced with a healthy replica's
+/// copy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
     /// The record's checksum does not match its contents.
@@ -74,7 +76,7 @@ pub enum BadRecord {
     /// The record is truncated or has an unsupported format.
     #[error("truncated record or unsupported format (expected {FORMAT} or {FORMAT_PARTIAL})")]
     Format,
-    /// The record points to a log segment that is missing or truncated.
+    /// The record is a pointer into a log segment that is missing or truncated.
     #[error("the WAL segment that contained the record is missing or truncated")]
     Missing,
     /// The checksum matches but the object cannot be decoded, so kvd wrote invalid data.
@@ -191,8 +193,8 @@ pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, Ba
     Ok(VerifiedRecord { local_actor, is_partial: partial != 0, object: record })
 }
 
-/// Returns the encoded outline in a pointer record, or `None` if the copy is partial. `stored` must
-/// have a valid [`value_pointer`].
+/// Extracts the encoded outline from a pointer record. Returns `None` if the copy is partial.
+/// `stored` must have been validated with [`parse_value_pointer`].
 pub fn outline(stored: &Bytes) -> Option<Bytes> {
     let flags = stored[HEADER_BYTES - 1];
     let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
@@ -211,7 +213,8 @@ pub struct ValuePointer {
     pub full_length: u32,
 }
 
-/// The database entry for a record in the value log: its location and everything except its values.
+/// The database entry for a record that is stored in the value log. It holds the record's location
+/// and all of its contents except the values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PointerRecord {
     /// The location of the full record.
@@ -222,20 +225,20 @@ pub struct PointerRecord {
 }
 
 impl PointerRecord {
-    /// Returns an object that is sufficient for applying a client's write without reading the
-    /// values, if possible. See [`Outline::before_write`].
+    /// Builds the base object for a client write from the outline alone. Returns `None` if the
+    /// write requires the values to be read. See [`Outline::base_for_write`].
     pub fn before_write(&self, intent: &WriteIntent) -> Option<Object> {
         self.outline.base_for_write(intent).map(|copy| self.with_local_state(copy))
     }
 
-    /// Returns an object that is sufficient for merging `other` without reading the values, if
-    /// possible. See [`Outline::before_merge`].
+    /// Builds the base object for a merge with `other` from the outline alone. Returns `None` if
+    /// the merge requires the values to be read. See [`Outline::base_for_merge`].
     pub fn before_merge(&self, other: &Object) -> Option<Object> {
         self.outline.base_for_merge(other).map(|copy| self.with_local_state(copy))
     }
 
-    /// Returns the amended pointer that makes this record equal to `copy`, if their siblings are
-    /// the same.
+    /// Encodes an amended pointer that updates this record's metadata to match `copy`. Returns
+    /// `None` if the siblings differ or an amendment is not worthwhile.
     pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
         let outline = Outline::from_object(copy);
         if self.is_partial || !is_worth_amending(copy) || !outline.has_same_siblings(&self.outline)
@@ -255,7 +258,8 @@ impl PointerRecord {
         Some(Self { outline, local_actor, ..*self })
     }
 
-    /// Encodes this pointer as an amendment of the record in the log.
+    /// Encodes this pointer record in the amended format, in which its metadata overrides that of
+    /// the record in the log.
     pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
         self.encode(stored_key, FORMAT_AMENDED)
     }
@@ -293,7 +297,7 @@ pub struct RecordSummary {
     pub is_tombstone: bool,
     /// Whether at least one sibling is a tombstone.
     pub has_tombstone: bool,
-    /// The expiry time of the last value to expire, if every value has an expiry.
+    /// The latest expiry time among the record's values, or `None` if any value has no expiry time.
     pub expiry_ms: Option<u64>,
     /// The record's [`Outline::horizon_ms`], or `u64::MAX` for a partial or corrupt copy.
     pub horizon_ms: u64,
@@ -326,12 +330,12 @@ pub fn to_database_entry(
     if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
 }
 
-/// Returns whether a change to this object that keeps its siblings should be stored and sent as an
-/// outline.
+/// Returns whether a metadata-only change to this object should be stored and replicated as an
+/// outline instead of in full.
 ///
-/// Metadata exists only at protocol level 4, so an older release never sees an amended pointer.
-/// Registers are excluded because an outline lacks the request history. Counters are excluded
-/// because the store must see their increments to recognize retries.
+/// Object metadata exists only at protocol level 4, so an older release never sees an amended
+/// pointer. Registers are excluded because an outline lacks the request history. Counters are
+/// excluded because the store needs their increments to detect retries.
 pub fn is_worth_amending(object: &Object) -> bool {
     let metadata = object.metadata();
     !metadata.is_empty()
@@ -341,8 +345,8 @@ pub fn is_worth_amending(object: &Object) -> bool {
         && object.encoded_len() >= AMENDED_BYTES_MIN
 }
 
-/// Returns the encoded outline to offer to a replica that probably has the siblings of `object`, if
-/// an amendment is worthwhile.
+/// Encodes the outline of `object` for replicas that probably already have its siblings. Returns
+/// `None` if the full object should be sent instead.
 pub fn outline_to_send(object: &Object) -> Option<Bytes> {
     is_worth_amending(object).then(|| {
         let mut out = Vec::new();
@@ -351,14 +355,14 @@ pub fn outline_to_send(object: &Object) -> Option<Bytes> {
     })
 }
 
-/// Returns whether a valid pointer record is amended, so that it overrides parts of the record in
-/// the log.
+/// Returns whether a pointer record is amended, meaning that its metadata overrides that of the
+/// record in the log. The pointer record must be valid.
 pub fn is_amended(pointer: &[u8]) -> bool {
     pointer.first() == Some(&FORMAT_AMENDED)
 }
 
-/// Returns the current record, given its pointer and the bytes that were `found` at the pointer's
-/// location. If those bytes are missing or corrupt, [`verify`] rejects the result.
+/// Reconstructs the current record from its pointer record and the bytes `found` at the pointer's
+/// location. If the bytes are missing or corrupt, the result fails [`verify`].
 pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
     let Some(found) = found else { return pointer };
     if !is_amended(&pointer) {
@@ -405,7 +409,7 @@ pub fn decode_pointer_record(stored_key: &[u8], stored: &Bytes) -> Option<Pointe
     Some(PointerRecord { location, local_actor, is_partial: flags & IS_PARTIAL != 0, outline })
 }
 
-/// Returns the rank and dot of the single write in a record of a last-write-wins keyspace.
+/// Returns the rank and dot of the current version in a record from a last-write-wins keyspace.
 pub fn lww_version(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
     match decode_pointer_record(stored_key, stored) {
         Some(placed) => placed.outline.ranked_write(),
@@ -445,9 +449,9 @@ fn summarize_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> 
     }
 }
 
-/// Returns the end-to-end checksum of a value: the CRC-32 (IEEE) of the client's key followed by
-/// the uncompressed value. The coordinator of the write computes it, and later coordinators and
-/// clients can verify it.
+/// Computes the end-to-end checksum of a value, which is the CRC-32 (IEEE) of the client's key
+/// followed by the uncompressed value. The coordinator of the write computes the checksum. Clients
+/// and the coordinators of later requests can verify it.
 pub fn value_checksum(key: &[u8], value: Option<&[u8]>) -> u32 {
     checksum(key, value.unwrap_or_default())
 }

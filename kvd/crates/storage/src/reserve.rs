@@ -1,13 +1,14 @@
-//! The disk reserve: an empty preallocated file that holds space for this node.
+//! The disk reserve, a preallocated file that keeps disk space available for this node.
 //!
-//! If another process fills the disk, the reserve still leaves space for a checkpoint, for logging
-//! deletes and repairs, and for a clean shutdown. It is released just before a write that would not
-//! fit. It is never released in response to an error, because a single failed database write stops
-//! the store. After the release, the node rejects client puts until the reserve can be recreated.
+//! If another process fills the disk, releasing the reserve provides enough space for a checkpoint,
+//! for logging deletes and repairs, and for a clean shutdown. The reserve is released just before a
+//! write that would not fit. Releasing it after a failed write would be too late, because a single
+//! failed database write stops the store. After the release, the node rejects client puts until the
+//! reserve can be reallocated.
 //!
-//! File systems do not report quotas as free space, so a quota is detected by a trial allocation.
-//! That briefly uses space that other writes may need, so it runs only while neither the database
-//! nor the log is being written.
+//! The free space that file systems report does not account for quotas, so quotas are detected with
+//! a trial allocation. The trial briefly uses space that other writes may need, so it runs only
+//! while neither the database nor the log is being written.
 
 use super::disk::{Disk, DiskSpace, is_full};
 use super::locks::lock;
@@ -17,42 +18,44 @@ use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 /// The name of the reserve file.
 pub const FILE_NAME: &str = "reserve";
 
-/// The part of the reserve intended for log segments and small writes.
+/// The number of bytes in the reserve that are intended for log segments and small writes.
 const LOG_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The reserve is at most the disk capacity divided by this value, unless that is less than
-/// [`MARGIN_BYTES`].
+/// The divisor that limits the reserve to a fraction of the disk capacity. The resulting limit is
+/// never less than [`MARGIN_BYTES`].
 const DISK_DIVISOR: u64 = 50;
 
-/// The space that must remain free in addition to what a write is known to need. It equals two log
-/// segments.
+/// The safety margin, in bytes, that must remain free in addition to the space that a write is
+/// known to need. It equals the size of two log segments.
 const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
 
-/// The maximum growth of the database per byte flushed by a checkpoint. It exceeds 1 because small
-/// records cause whole pages to be written.
+/// An upper bound on the number of bytes by which the database grows for each byte that a
+/// checkpoint flushes. The factor is greater than 1 because even a small record causes a whole page
+/// to be written.
 const CHECKPOINT_GROWTH_FACTOR: u64 = 4;
 
-/// The disk space that startup needs before it has read the log.
+/// The disk space in bytes that the node needs at startup before it has replayed the log.
 pub const START_BYTES: u64 = 1024 * 1024;
 
 /// The disk space that a clean shutdown needs to write the stop mark to each shard.
 pub const STOP_BYTES: u64 = 1024 * 1024;
 
-/// Disk space reserved for use when the disk is full. Its locks must be acquired in field order.
+/// Disk space that is set aside for use when the disk is full. The locks in this struct must be
+/// acquired in the order of their fields.
 #[derive(Debug)]
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     size: u64,
-    /// Held during database writes, which can be slow.
+    /// The lock that is held during database writes, which can be slow.
     database: Mutex<()>,
-    /// Held during log writes, which are always short.
+    /// The lock that is held during log writes, which are always short.
     log: Mutex<()>,
     allocated: Mutex<bool>,
 }
 
 impl Reserve {
-    /// Adopts an existing reserve file, and truncates it if it is incomplete. [`Reserve::restore`]
-    /// allocates the file.
+    /// Opens the reserve, reusing the existing reserve file if it is fully allocated and truncating
+    /// it otherwise. Call [`Reserve::restore`] to allocate the file.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = size(disk.disk_space(), write_buffer_bytes as u64);
         let exists = disk.list()?.iter().any(|name| name == FILE_NAME);
@@ -70,14 +73,14 @@ impl Reserve {
         self.size
     }
 
-    /// Returns whether the reserve is fully allocated. Also returns true if the disk capacity is
-    /// unknown, because no reserve is used then.
+    /// Returns whether the reserve is fully allocated. Also returns `true` if the disk capacity is
+    /// unknown, in which case no reserve is used.
     pub fn is_allocated(&self) -> bool {
         self.size == 0 || *lock(&self.allocated)
     }
 
-    /// Allocates the reserve if it is missing and fits, after waiting for writes in progress.
-    /// Returns whether the reserve is allocated.
+    /// Allocates the reserve if it is not allocated and the disk has enough free space. Waits for
+    /// writes in progress to finish first. Returns whether the reserve is now allocated.
     pub fn restore(&self) -> io::Result<bool> {
         if self.size == 0 || *lock(&self.allocated) {
             return Ok(true);
@@ -101,14 +104,14 @@ impl Reserve {
         Ok(*allocated)
     }
 
-    /// Releases the reserve if `bytes` more bytes would not otherwise fit on the disk. May wait for
-    /// writes in progress.
+    /// Releases the reserve if the disk would otherwise not have room for `bytes` additional bytes.
+    /// May wait for writes in progress.
     pub fn ensure_space(&self, bytes: u64) -> io::Result<()> {
         self.ensure_space_with(bytes, || Some(lock(&self.database)))
     }
 
-    /// Works like [`Reserve::ensure_space`], but never waits for a database write. The quota check
-    /// is skipped while one is in progress.
+    /// Ensures free space like [`Reserve::ensure_space`], but never waits for a database write. If
+    /// a database write is in progress, the quota check is skipped.
     pub fn ensure_space_for_log(&self, bytes: u64) -> io::Result<()> {
         self.ensure_space_with(bytes, || match self.database.try_lock() {
             Ok(guard) => Some(guard),
@@ -149,7 +152,7 @@ impl Reserve {
         let file = self.disk.open(FILE_NAME)?;
         file.set_len(0)?;
         file.sync()?; // a file system may not free the blocks until the sync
-        tracing::error!(bytes = self.size, why, "disk full; released the reserved space");
+        tracing::error!(bytes = self.size, why = why, "disk full; released the reserved space");
         Ok(())
     }
 
@@ -169,8 +172,9 @@ pub fn checkpoint_bytes(memtable_bytes: usize) -> u64 {
     CHECKPOINT_GROWTH_FACTOR * memtable_bytes as u64
 }
 
-/// Returns the size of the reserve: the maximum memtable size plus some log, limited to a small
-/// fraction of the disk. Returns 0 if the disk capacity is unknown.
+/// Computes the size of the reserve in bytes. The reserve covers the maximum memtable size plus
+/// [`LOG_BYTES`], but is limited to a small fraction of the disk. Returns 0 if the disk capacity is
+/// unknown.
 fn size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
     match space.total_bytes {
         0 => 0,
@@ -178,8 +182,8 @@ fn size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
     }
 }
 
-/// Returns whether a reserve of `size` bytes must be released before `bytes` more are written.
-/// Returns false if the disk capacity is unknown.
+/// Returns whether a reserve of `size` bytes must be released before `bytes` additional bytes can
+/// be written. Returns `false` if the disk capacity is unknown.
 fn must_release(space: DiskSpace, size: u64, bytes: u64) -> bool {
     space.total_bytes > 0 && space.free_bytes < required_free_bytes(size, bytes)
 }
@@ -190,8 +194,8 @@ fn required_free_bytes(size: u64, bytes: u64) -> u64 {
     (MARGIN_BYTES + bytes).min(size)
 }
 
-/// Returns whether a reserve of `size` bytes can be recreated. Enough space must remain that it is
-/// not released again immediately.
+/// Returns whether there is enough free space to reallocate a reserve of `size` bytes without
+/// having to release it again immediately.
 fn can_recreate(space: DiskSpace, size: u64) -> bool {
     space.free_bytes >= 2 * size
 }

@@ -1,7 +1,8 @@
-//! One bounded step of a range scan: its filter, the matching records and the position to resume from.
+//! The result of one bounded step of a range scan: the matching records and the position at which
+//! to resume.
 //!
-//! Keyspaces are interleaved by token, so a scan may pass many records of other keyspaces for each
-//! match. It reads only the keys of those records.
+//! Keyspaces are interleaved in token order, so a scan may skip many records of other keyspaces for
+//! each match. It reads only the keys of the skipped records.
 
 use super::record;
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 /// The maximum number of records examined for one chunk, whether or not they match.
 pub const EXAMINED_RECORDS_MAX: usize = 16 * 1024;
 
-/// Selects the records that a scan returns.
+/// A filter that selects the records that a scan returns.
 #[derive(Clone, Copy, Debug)]
 pub enum ScanFilter<'a> {
     /// Every record.
@@ -32,7 +33,7 @@ impl ScanFilter<'_> {
     }
 }
 
-/// The matching records in the first part of a range.
+/// The result of one bounded scan step, which covers a prefix of the requested range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ScanChunk {
     /// The stored keys and records, in scan order. An empty record marks a removed key.
@@ -61,8 +62,8 @@ impl ScanChunk {
         found
     }
 
-    /// Truncates the chunk after the record with which its total size reaches `bytes_max`. `length`
-    /// returns the size of each record.
+    /// Truncates the chunk after the first record that brings its total size to `bytes_max` or
+    /// more. `length` returns the size of a record.
     pub fn truncate_to_bytes(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
         let mut bytes = 0;
         let full = self.records.iter().position(|(key, value)| {
@@ -75,8 +76,8 @@ impl ScanChunk {
         }
     }
 
-    /// Merges this chunk with an older chunk of the same range, preferring this chunk's records.
-    /// Both chunks must be in the given order.
+    /// Merges this chunk with an `older` chunk that covers the same range. If both contain a key,
+    /// this chunk's record wins. Both chunks must be sorted in the given order.
     pub fn merge_over(self, older: Self, order: Order) -> Self {
         // Stop where the shorter chunk ends, because its source may have unseen records after that
         // key.

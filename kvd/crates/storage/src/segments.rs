@@ -13,17 +13,19 @@ use std::io;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-/// The maximum number of open segment files. Opening another one closes the least recently used.
+/// The maximum number of open segment files. At the limit, opening another file closes the least
+/// recently used one.
 const OPEN_MAX: usize = 256;
 
-/// The maximum number of concurrent disk reads per scan. It is limited because a get may have to
-/// queue behind them.
+/// The maximum number of concurrent disk reads per scan. The limit bounds the latency of point
+/// reads, which may be queued behind the scan's reads.
 const CONCURRENT_READS_MAX: usize = 64;
 
-/// A segment's unused tail is truncated if it exceeds the segment's length divided by this value.
+/// The divisor that sets the threshold for truncating a segment. The unused tail is truncated if it
+/// is larger than the segment's length divided by this value.
 const TAIL_DIVISOR: u64 = 8;
 
-/// The interval between checks for remaining readers of segments that are being removed.
+/// The interval at which segment removal polls for the remaining readers to finish.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The set of existing log segments, with a cache of open files.
@@ -31,8 +33,8 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Segments {
     disk: Arc<dyn Disk>,
     files: Mutex<Files>,
-    /// The reference count of the current readers. It is replaced whenever segments are removed,
-    /// because holders of the old value may have pointers into them.
+    /// A reference count of the active readers. Removing segments swaps in a new count and waits
+    /// for the holders of the old one, because they may have pointers into the removed segments.
     readers: RwLock<Arc<()>>,
 }
 
@@ -41,7 +43,8 @@ pub struct Segments {
 struct Extent {
     /// The length of the segment file.
     length: u64,
-    /// The number of bytes written, or the file length if that number is unknown.
+    /// The number of bytes written to the segment. If the number is unknown, it is set to the file
+    /// length.
     written: u64,
 }
 
@@ -68,7 +71,7 @@ impl Files {
     }
 }
 
-/// A guard that prevents the removal of any segment for which its holder obtains a pointer.
+/// A guard that keeps segments from being removed while its holder may have pointers into them.
 pub struct ReadGuard(#[allow(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 impl Segments {
@@ -122,8 +125,8 @@ impl Segments {
         lock(&self.files).extents.values().map(|extent| extent.length).sum()
     }
 
-    /// Returns a guard that must be held from before a pointer is looked up until its record has
-    /// been read.
+    /// Returns a guard that blocks segment removal. Acquire the guard before looking up a pointer,
+    /// and hold it until the record has been read.
     pub fn read_guard(&self) -> ReadGuard {
         ReadGuard(Arc::clone(&read(&self.readers)))
     }
@@ -140,7 +143,8 @@ impl Segments {
     }
 
     /// Reads the bytes at several locations, prefetching them concurrently. Records with adjacent
-    /// keys are far apart in the log, so sequential reads would each cost a disk round trip.
+    /// keys are far apart in the log, so without prefetching each read would wait for the disk in
+    /// turn.
     pub fn read_all(&self, pointers: &[ValuePointer]) -> io::Result<Vec<Option<Bytes>>> {
         let mut found = Vec::with_capacity(pointers.len());
         for pointers in pointers.chunks(CONCURRENT_READS_MAX) {
@@ -183,14 +187,14 @@ impl Segments {
         Ok(Some(file))
     }
 
-    /// Returns the number of bytes written to each segment up to and including number `through`.
+    /// Returns the number of bytes written to each segment whose number is at most `through`.
     pub fn written_bytes(&self, through: u64) -> BTreeMap<u64, u64> {
         let files = lock(&self.files);
         files.extents.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
     }
 
-    /// Unregisters segments to which no durable pointer refers, after waiting for all readers that
-    /// may still use them. The caller may then recycle their files.
+    /// Unregisters the given segments after waiting for all readers that may still be using them.
+    /// No durable pointer may refer to these segments. The caller may then recycle the files.
     pub fn remove(&self, numbers: &[u64]) {
         if numbers.is_empty() {
             return;

@@ -1,13 +1,14 @@
-//! The database: one redb file, called a shard, for each range of tokens. Only this module and
-//! `disk` use redb directly.
+//! The database, which consists of one redb file (a shard) for each token range. Only this module
+//! and `disk` use redb directly.
 //!
 //! Checkpoints write whole memtables to the database in key order. They use redb's durable commit
-//! and quick repair, so the database opens immediately after a crash. There are several files
-//! because redb allows one writer per file, and because rewriting one file during compaction
-//! (`copy`) then needs little extra disk space.
+//! and quick repair, so the database opens immediately after a crash. The data is split into
+//! several files for two reasons: redb allows only one writer per file, and compaction (`copy`)
+//! needs little extra disk space if it rewrites one file at a time.
 //!
 //! A memtable is flushed directly into a table only if it is large relative to that table.
-//! Otherwise it is stored as a sorted run (`runs`), and merged once enough runs have accumulated.
+//! Otherwise it is stored as a sorted run (`runs`), and merged into the table once enough runs have
+//! accumulated.
 
 mod bulk;
 mod copy;
@@ -64,8 +65,8 @@ const META_KEYS: &str = "keys";
 /// An error returned by the database.
 pub type DatabaseError = redb::Error;
 
-/// Returns the operating system error behind a database error, if there is one. Such an error, for
-/// example a full disk, does not imply that the file is corrupt.
+/// Returns the underlying operating system error of a database error, if there is one. An operating
+/// system error, such as a full disk, does not imply that the file is corrupt.
 pub fn as_os_error(error: &DatabaseError) -> Option<&io::Error> {
     match error {
         DatabaseError::Io(error) if error.raw_os_error().is_some() => Some(error),
@@ -75,8 +76,8 @@ pub fn as_os_error(error: &DatabaseError) -> Option<&io::Error> {
 
 /// The database, which consists of all open shard files.
 pub struct Shards {
-    /// The shards, each of which compaction replaces as a whole. A lock is held only to clone a
-    /// handle, never during a read.
+    /// The open shards. Compaction replaces a shard's handle atomically. Each lock is held only
+    /// long enough to clone the handle, never during a read.
     databases: Vec<RwLock<Arc<Shard>>>,
     /// The page cache size of each shard, in bytes.
     cache_bytes: usize,
@@ -110,7 +111,7 @@ pub struct ShardHeaders {
 /// An error that prevents a shard file from being opened.
 #[derive(Debug)]
 pub enum ShardError {
-    /// The file is missing or empty although the node is not new.
+    /// The file is missing or empty, although the node has been started before.
     Missing(String),
     /// redb cannot open the file.
     Unusable(String, String),
@@ -121,8 +122,8 @@ pub enum ShardError {
 }
 
 impl Shards {
-    /// Opens all shard files, and creates them if the node `is_new`. `is_trusted` means that the
-    /// last shutdown was clean, so the page cache is known to match the disk.
+    /// Opens all shard files, creating them if `is_new` is set. Set `is_trusted` if the last
+    /// shutdown was clean, in which case the page cache is known to match the disk.
     pub fn open(
         disk: &dyn Disk,
         (is_new, is_trusted): (bool, bool),
@@ -145,8 +146,9 @@ impl Shards {
         Ok(Self { databases, cache_bytes, first_error })
     }
 
-    /// Returns a handle to the current file of a shard, which stays valid if compaction replaces
-    /// the file. Hold the handle for the whole read, or the file may be closed.
+    /// Returns a handle to the current file of a shard. The handle stays valid even if compaction
+    /// replaces the file. Hold the handle for the whole read, because the file may be closed once
+    /// it is dropped.
     fn shard(&self, index: usize) -> Arc<Shard> {
         Arc::clone(&read(&self.databases[index]))
     }
@@ -232,9 +234,9 @@ impl Shards {
         })
     }
 
-    /// Returns the keys and locations of one shard's records that are stored in the given log
-    /// segments. `range` holds the key to start after and the approximate result limit. This scans
-    /// every record.
+    /// Scans one shard for records that are stored in the given log segments, and returns their
+    /// keys and locations. `range` consists of the key to start after and an approximate limit on
+    /// the number of results. This is a full table scan.
     pub fn records_in_segments(
         &self,
         (space, index): (Namespace, usize),
@@ -280,9 +282,9 @@ impl Shards {
         })
     }
 
-    /// Scans `range` for records that match the filter, stopping at `limit` records or about
-    /// `bytes_max` bytes. A range of hints must cover only one target node, or the results are not
-    /// in key order.
+    /// Scans `range` for records that match `filter`, stopping after `limit` records or
+    /// approximately `bytes_max` bytes. When scanning hints, the range must cover only one target
+    /// node. Otherwise the results are not in key order.
     pub fn scan_chunk(
         &self,
         space: Namespace,
@@ -340,7 +342,8 @@ impl Shards {
         })
     }
 
-    /// Returns the bytes of live records and hints in each log segment, as of the last checkpoint.
+    /// Returns the total size of the live records and hints in each log segment, as of the last
+    /// checkpoint.
     pub fn live_bytes_by_segment(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
         catch_redb_panic(|| {
             let mut live_bytes = BTreeMap::new();
@@ -371,7 +374,8 @@ impl Shards {
         })
     }
 
-    /// Returns the record count of each shard after `memtable` is applied, given the counts before.
+    /// Computes the record count that each shard will have after `memtable` is flushed. `records`
+    /// contains the current counts.
     pub fn record_counts_after(
         &self,
         memtable: &Memtable,
@@ -405,8 +409,8 @@ impl Shards {
         self.all().enumerate().filter_map(|(index, shard)| shard.begin_merge(index)).collect()
     }
 
-    /// Returns the next merge to run, if any shard's runs are large relative to its table, too
-    /// numerous or too old.
+    /// Returns the next merge to run, if any. A shard needs a merge when its runs are too numerous,
+    /// too old, or large relative to its table.
     pub fn next_merge(&self) -> Result<Option<MergeProgress>, DatabaseError> {
         catch_redb_panic(|| {
             // Prefer the shard with the most runs, so that the first shards cannot starve the last
@@ -427,8 +431,8 @@ impl Shards {
         self.all().any(|shard| shard.is_behind())
     }
 
-    /// Merges the next batch of records from the runs into the table. Returns those records, and
-    /// whether the merge is complete and the runs have been deleted.
+    /// Merges the next batch of records from the runs into the table. Returns the merged records,
+    /// and `true` if the merge is complete and the runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub fn merge(&self, merge: &mut MergeProgress) -> Result<(MergedRecords, bool), DatabaseError> {
@@ -436,12 +440,12 @@ impl Shards {
     }
 
     /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
-    /// the record count of each shard after the flush. The flush uses several small transactions,
-    /// so a concurrent sync waits for at most one of them.
+    /// the record count of each shard after the flush. The flush is split into small transactions,
+    /// so a concurrent log sync waits for at most one transaction.
     ///
-    /// A crash during the flush can leave some shards, or parts of one, ahead of others. This is
-    /// safe because the log is recycled only after all shards are done, and replaying it writes the
-    /// same states again.
+    /// A crash during the flush can leave the memtable partially applied. This is safe because the
+    /// log is recycled only after all shards have been flushed, and replaying the log writes the
+    /// same records again.
     pub fn checkpoint(
         &self,
         memtable: &Memtable,
@@ -479,7 +483,7 @@ thread_local! {
 }
 
 /// Returns whether this thread is inside a redb call whose panics are caught. A corrupt page can
-/// make redb panic, so such a panic is treated as a disk error.
+/// make redb panic, and kvd treats such a panic as a disk error.
 pub fn is_guarded() -> bool {
     GUARDED.get()
 }
@@ -511,7 +515,7 @@ pub fn shard_index(space: Namespace, key: &[u8]) -> usize {
     key.get(token_at).map_or(0, |first| usize::from(first >> SHARD_SHIFT))
 }
 
-/// Returns the Merkle leaf for a record's stored key, or for a prefix of one.
+/// Returns the index of the Merkle leaf that covers a stored key or key prefix.
 fn leaf_index(key: &[u8]) -> u32 {
     let token = key.first_chunk().map_or(0, |token| u128::from_be_bytes(*token));
     Span::leaf_of(Token(token)).first

@@ -18,8 +18,8 @@ struct PrefixedKey {
     key: Bytes,
 }
 
-/// Returns the first 16 bytes of a key as a zero-padded integer. If two prefixes differ, they have
-/// the same order as their keys.
+/// Returns the first 16 bytes of a key as a zero-padded integer. If two keys have different
+/// prefixes, the prefixes sort in the same order as the keys.
 pub fn key_prefix(key: &[u8]) -> u128 {
     let mut prefix = [0; 16];
     let length = key.len().min(prefix.len());
@@ -49,7 +49,7 @@ impl PartialOrd for PrefixedKey {
     }
 }
 
-/// The prefix and bytes of a key. This trait lets lookups use a borrowed key.
+/// Access to the prefix and bytes of a key. The trait allows map lookups with a borrowed key.
 trait KeyParts {
     fn parts(&self) -> (u128, &[u8]);
 }

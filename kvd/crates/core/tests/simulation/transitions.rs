@@ -22,22 +22,23 @@ const SETTINGS: [ClusterSpec; 6] = [
     ClusterSpec { n: 1, w: 1, r: 1, members: 4, is_linearizable: false },
 ];
 
-/// The settings for linearizable keyspaces.
+/// The cluster configurations that are simulated for linearizable keyspaces.
 const REGISTER_SETTINGS: [ClusterSpec; 3] = [
     ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: true },
     ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: true },
     ClusterSpec { n: 2, w: 2, r: 2, members: 4, is_linearizable: true },
 ];
 
-/// The total number of runs across all settings. It is higher in optimized builds.
+/// The total number of runs across all cluster configurations. Optimized builds perform more runs.
 const RUNS: u64 = if cfg!(debug_assertions) { 1_500 } else { 100_000 };
 
-/// The number of runs per setting within which an injected bug must be detected. The rarest bug
-/// appears once in thousands of runs.
+/// The maximum number of runs per cluster configuration to search for an injected bug. The rarest
+/// bug appears only once in several thousand runs.
 const BUG_RUNS: u64 = 20_000;
 
-/// Each injected bug, with the setting and seed that last detected it, so that the test is fast. If
-/// a code change alters what the seed does, the test searches again and prints a new one.
+/// The injected bugs, each with the index of a cluster configuration and a seed that are known to
+/// expose it. The known seeds keep the test fast. If a seed stops exposing its bug after a code
+/// change, the test searches for a new seed and prints it.
 const BUGS: [(Bug, usize, u64); 7] = [
     (Bug::ReadBeforeSync, 4, 16),
     (Bug::WriteOnlyNew, 4, 2),
@@ -48,7 +49,8 @@ const BUGS: [(Bug, usize, u64); 7] = [
     (Bug::SyncWithMinimum, 4, 535),
 ];
 
-/// Each injected bug for linearizable keyspaces, with the setting and seed that last detected it.
+/// The injected bugs for linearizable keyspaces, each with the index of a cluster configuration and
+/// a seed that are known to expose it.
 const REGISTER_BUGS: [(Bug, usize, u64); 2] =
     [(Bug::WriteOnlyNew, 0, 38), (Bug::VotesAfterDataLoss, 0, 5899)];
 
@@ -56,7 +58,7 @@ fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// Returns the seeds to run for a setting.
+/// Returns the range of seeds to run for a cluster configuration.
 fn seeds(setting: ClusterSpec) -> std::ops::Range<u64> {
     let of_its_kind =
         if setting.is_linearizable { REGISTER_SETTINGS.len() } else { SETTINGS.len() } as u64;
@@ -129,8 +131,9 @@ fn registers_stay_linearizable_with_2_replicas() {
     run_simulations(REGISTER_SETTINGS[2]);
 }
 
-/// Verifies that the simulation can detect bugs, without which the other tests would prove nothing.
-/// Settings with R=1 are tried first, because a single stale replica then causes a stale read.
+/// Verifies that the simulation detects each injected bug, which shows that the other simulation
+/// tests are meaningful. Configurations with R=1 are tried first, because a single stale replica is
+/// then enough to cause a stale read.
 #[test]
 fn every_injected_bug_is_detected() {
     assert_bugs_detected(&BUGS, [4, 1, 0, 2, 3].map(|at| (at, SETTINGS[at])));

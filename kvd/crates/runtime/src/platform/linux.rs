@@ -19,18 +19,19 @@ use thread_priority::{
     ThreadPriority, set_thread_priority_and_policy, thread_native_id, thread_schedule_policy,
 };
 
-/// The name of this implementation, for the log.
+/// The name of this platform implementation, as shown in log messages.
 pub const NAME: &str = "linux";
 
-/// Turns off readahead for a file, if possible.
+/// Disables readahead for a file, if possible.
 ///
-/// The page cache keeps data that was read ahead in folios of up to 2 MiB (on ext4 since Linux
-/// 6.16), and a later 4 KiB write causes the whole folio to be written back.
+/// The page cache stores readahead data in folios of up to 2 MiB (on ext4 since Linux 6.16). A
+/// later 4 KiB write would cause the whole folio to be written back.
 pub fn disable_readahead(file: &File) {
     let _ = fadvise(file, 0, None, Advice::Random);
 }
 
-/// Fills `out` if that is possible without waiting for the disk, and returns whether it did.
+/// Reads from a file without blocking on the disk. Returns `true` if `out` was filled completely
+/// from the page cache.
 pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> bool {
     let length = out.len();
     preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
@@ -49,10 +50,10 @@ pub fn evict_cached(file: &File) -> io::Result<()> {
     Ok(fadvise(file, 0, None, Advice::DontNeed)?)
 }
 
-/// Overwrites the first `length` bytes of a file with zeros, bypassing the page cache. Fails if the
-/// system or the file system has no direct I/O, or if `length` is not a multiple of the block size.
+/// Overwrites the first `length` bytes of a file with zeros, bypassing the page cache. Fails if
+/// direct I/O is not supported, or if `length` is not a multiple of the block size.
 pub fn write_zeros_direct(file: &File, length: u64) -> io::Result<()> {
-    /// Direct I/O requires an aligned buffer.
+    /// A buffer with the alignment that direct I/O requires.
     #[repr(align(4096))]
     struct Aligned([u8; 256 * 1024]);
     static ZEROS: Aligned = Aligned([0; 256 * 1024]);
@@ -83,8 +84,9 @@ pub fn set_thread_niceness(niceness: i32) {
     let _ = setpriority_process(None, niceness);
 }
 
-/// Switches the calling thread between `SCHED_BATCH` and the default policy, if possible. Its
-/// niceness is preserved, and so is a policy that the operator chose for the process.
+/// Switches the calling thread between `SCHED_BATCH` and the default scheduling policy, if
+/// possible. The thread's nice value is preserved. Does nothing if the operator started the process
+/// with a non-default policy.
 pub fn set_batch_scheduling(is_batch: bool) {
     static STARTED_WITH_DEFAULT: LazyLock<bool> =
         LazyLock::new(|| thread_schedule_policy() == Ok(Normal(Other)));
@@ -100,8 +102,9 @@ pub fn set_batch_scheduling(is_batch: bool) {
     }
 }
 
-/// Returns the total time that the threads of this process have spent running or, if the system
-/// reports it, waiting for a CPU. The total can decrease when a thread exits.
+/// Returns the total time that the threads of this process have spent running on a CPU. The time
+/// spent waiting for a CPU is included if the system reports it. The total can decrease when a
+/// thread exits.
 pub fn busy_time() -> Option<Duration> {
     let thread_ns = |thread: DirEntry| {
         // The file is missing if the thread has just exited.

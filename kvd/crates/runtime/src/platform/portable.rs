@@ -9,18 +9,19 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-/// The name of this implementation, for the log.
+/// The name of this platform implementation, as shown in log messages.
 pub const NAME: &str = "portable";
 
-/// Does nothing: readahead keeps the system's default.
+/// Does nothing. The file keeps the system's default readahead setting.
 pub fn disable_readahead(_file: &File) {}
 
-/// Returns `false`, because any read might wait for the disk.
+/// Always returns `false`, because this platform cannot guarantee that a read will not block on the
+/// disk.
 pub fn read_cached(_file: &File, _offset: u64, _out: &mut [u8]) -> bool {
     false
 }
 
-/// Does nothing: the range is fetched when it is read.
+/// Does nothing, because prefetching is not supported on this platform.
 pub fn prefetch(_file: &File, _offset: u64, _length: u64) {}
 
 /// Does nothing, because macOS cannot evict the pages of one file with `posix_fadvise`.
@@ -28,12 +29,12 @@ pub fn evict_cached(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails, because POSIX has no direct I/O.
+/// Always returns an error, because POSIX does not define direct I/O.
 pub fn write_zeros_direct(_file: &File, _length: u64) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }
 
-/// Returns `false`: preallocation is not supported.
+/// Always returns `false`, because preallocation is not supported on this platform.
 pub fn allocate(_file: &File, _offset: u64, _length: u64) -> io::Result<bool> {
     Ok(false)
 }
@@ -49,22 +50,23 @@ pub fn busy_time() -> Option<Duration> {
     Some(super::cpu_time())
 }
 
-/// Returns `None`: the resident set size is unknown.
+/// Always returns `None`, because the resident set size is not available on this platform.
 pub fn resident_bytes() -> Option<u64> {
     None
 }
 
-/// Returns `None`: the number of open file descriptors is unknown.
+/// Always returns `None`, because the number of open file descriptors is not available on this
+/// platform.
 pub fn open_files() -> Option<usize> {
     None
 }
 
-/// Returns `None`: there are no control groups.
+/// Always returns `None`, because this platform has no control groups.
 pub fn memory_limit_bytes() -> Option<u64> {
     None
 }
 
-/// Fails, because only Linux has an abstract socket namespace.
+/// Always returns an error, because only Linux has an abstract socket namespace.
 pub fn send_to_abstract_socket(_name: &[u8], _message: &[u8]) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }

@@ -1,4 +1,4 @@
-//! The contract of the platform interface, checked against each implementation.
+//! Contract tests for the platform interface, which run against each implementation.
 
 macro_rules! contract_tests {
     ($implementation:ident) => {

@@ -1,4 +1,5 @@
-//! Applies writes that do not create a new dot to the records and hints of a commit group.
+//! Applies replica writes, Paxos requests, removals and hint updates to a commit group. None of
+//! these operations creates a new dot.
 
 use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
@@ -73,8 +74,8 @@ pub(super) fn merge(
     Ok(())
 }
 
-/// Merges another replica's outline into a record in the log. Returns false, and changes nothing, if the
-/// merge needs that replica's object.
+/// Merges another replica's outline (its object without the values) into a record that is stored in
+/// the value log. Returns `false` and changes nothing if the merge requires the full object.
 pub(super) fn merge_outline(
     store: &StoreInner,
     batch: &mut Batch,
@@ -158,8 +159,8 @@ pub(super) fn relocate(
     Ok(())
 }
 
-/// Copies a corrupt record from the value log into the database unchanged, so that its digest
-/// differs from that of every intact copy.
+/// Makes a corrupt record visible to anti-entropy. The corrupt bytes are copied from the value log
+/// into the database, which gives the record a digest that matches no intact copy.
 pub(super) fn expose_corruption(
     store: &StoreInner,
     batch: &mut Batch,
@@ -179,9 +180,11 @@ pub(super) fn expose_corruption(
     Ok(())
 }
 
-/// Removes a record if its digest is unchanged. The record is a tombstone that every replica has,
-/// an expired value, or a copy that this node no longer owns. The key's actor is removed with it,
-/// so the next write uses a new actor.
+/// Removes a record if its digest still equals `digest`.
+///
+/// This is used for tombstones that every replica has received, for expired values, and for keys
+/// that this node no longer owns. The key's local actor is removed with the record, so the next
+/// write uses a new actor.
 pub(super) fn remove_if_unchanged(
     store: &StoreInner,
     batch: &mut Batch,
@@ -212,8 +215,8 @@ pub(super) fn remove_if_unchanged(
     Ok(())
 }
 
-/// Merges an object into the hint for `target`. `mine` is the actor of a write that this node coordinated
-/// as a fallback.
+/// Merges an object into the hint stored for `target`. If this node coordinated the write as a
+/// fallback, `local_actor` is the actor that it used.
 pub(super) fn store_hint(
     store: &StoreInner,
     batch: &mut Batch,
@@ -262,15 +265,15 @@ pub(super) fn store_hint(
     Ok(())
 }
 
-/// Returns the number of bytes that a hint contributes to the totals, or 0 if the hint does not
-/// exist. An amendment does not change this size.
+/// Returns the size in bytes that a hint contributes to the hint totals, or 0 if the hint does not
+/// exist. Amending the hint's pointer record does not change the size.
 fn hint_bytes(store: &StoreInner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
     let stored = batch.stored_entry(store, Namespace::Hints, hint_key)?;
     Ok(stored.map_or(0, |stored| hint_key.len() + record::full_length(hint_key, &stored)))
 }
 
-/// Records that a hint for `target` was lost to corruption, so that anti-entropy must find the
-/// missing write.
+/// Sets the overflow flag of `target` after one of its hints was lost to corruption. The flag
+/// indicates that anti-entropy must repair the missing write.
 fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
     batch.hint_totals(store, target).overflowed = true;
     lock(&store.overflows).insert(target, clock::now());

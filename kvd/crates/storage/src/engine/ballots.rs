@@ -1,5 +1,6 @@
-//! Node-wide Paxos ballot bounds for linearizable keyspaces: the highest ballot promised for any
-//! key, and the floor below which promises may have been discarded.
+//! Node-wide bounds on Paxos ballots for linearizable keyspaces. The upper bound covers every
+//! ballot that this node has promised. The lower bound is the floor, at or below which promises may
+//! have been discarded.
 
 use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
@@ -11,15 +12,15 @@ use kvd_core::version::hlc::Counter;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The name of the node metadata entry that stores `ceiling`, `floor` and `collected`, 8 bytes
-/// each.
+/// The name of the node metadata entry that persists [`BallotBounds`]. The entry contains the
+/// `ceiling`, `floor` and `collected` fields, 8 bytes each.
 pub(super) const BALLOTS_ENTRY: &str = "ballots";
 
-/// The distance between a promised ballot and the new ceiling, in milliseconds. The ceiling is
-/// persisted at most once per step.
+/// The margin by which a new ceiling exceeds the ballot that raised it, in milliseconds. The margin
+/// limits how often the ceiling has to be persisted.
 const CEILING_STEP_MS: u64 = 1_000;
 
-/// Keys are hashed into this many buckets to track which of them had a tombstone collected.
+/// The number of hash buckets used to track which keys have had a tombstone collected.
 const COLLECTED_BUCKETS: u32 = 65_536;
 
 /// Node-wide bounds on ballot times.
@@ -29,14 +30,15 @@ pub(super) struct BallotBounds {
     pub(super) max_promised: u64,
     /// The persisted upper bound on promised ballot times, which survives a restart.
     ceiling: u64,
-    /// Ballots at or below this time are rejected for every key, so state about them can be
-    /// discarded.
+    /// The ballot floor. Ballots with a time at or below the floor are rejected for every key, so
+    /// their state can be discarded.
     pub(super) floor: u64,
-    /// The newest time in any collected tombstone.
+    /// The highest ballot time of any tombstone that has been collected.
     collected: u64,
-    /// The value of `collected` at startup. It applies to every key, because buckets are not stored.
+    /// The value of `collected` at startup. This value applies to every key, because the per-bucket
+    /// times are not persisted.
     collected_before_start: u64,
-    /// The newest time in a collected tombstone, by bucket.
+    /// The highest ballot time of any collected tombstone in each hash bucket.
     collected_by_bucket: BTreeMap<u32, u64>,
 }
 
@@ -66,8 +68,8 @@ impl BallotBounds {
         entry.into()
     }
 
-    /// Records a promise for a ballot with this time. Returns the metadata entry to write with the
-    /// promise if the ceiling was raised.
+    /// Records that a ballot with the given time was promised. If this raises the ceiling, returns
+    /// a metadata entry that must be persisted together with the promise.
     pub(super) fn promise(&mut self, time: u64) -> Option<Bytes> {
         self.max_promised = self.max_promised.max(time);
         if self.max_promised <= self.ceiling {
@@ -86,8 +88,8 @@ impl BallotBounds {
         Some(self.to_entry())
     }
 
-    /// Records that a key's tombstone, and with it the request history, was collected. Returns the
-    /// metadata entry to store.
+    /// Records that a key's tombstone was collected, which also discards the key's request history.
+    /// Returns the metadata entry to persist.
     pub(super) fn collect(&mut self, key: &Key, time: u64) -> Bytes {
         let newest = self.collected_by_bucket.entry(bucket(key)).or_default();
         *newest = time.max(*newest);
@@ -101,7 +103,8 @@ impl BallotBounds {
     }
 }
 
-/// The keys of a group share a token, so the bucket comes from the key itself.
+/// Returns the hash bucket of a key. The bucket is derived from the key's bytes instead of its
+/// token, because all keys in a key group share one token.
 fn bucket(key: &Key) -> u32 {
     (crc32fast::hash(key.bytes()) ^ (key.keyspace().0 >> 32) as u32) % COLLECTED_BUCKETS
 }
@@ -109,8 +112,8 @@ fn bucket(key: &Key) -> u32 {
 impl Store {
     /// Submits a Paxos prepare or accept request to this node's replica of a register.
     ///
-    /// The first result is the previous state of the register, or the reason for the rejection. The
-    /// second result arrives when the change is durable.
+    /// The first completion yields the previous state of the register, or the reason why the
+    /// request was rejected. The second completion resolves when the change is durable.
     pub fn apply_paxos_request(
         &self,
         key: Key,
@@ -131,7 +134,8 @@ impl Store {
         lock(&self.inner.ballots).max_promised
     }
 
-    /// Returns the newest ballot time of a collected tombstone that may have belonged to this key.
+    /// Returns an upper bound on the ballot time of any tombstone that has been collected for
+    /// `key`.
     pub fn collected_through(&self, key: &Key) -> u64 {
         lock(&self.inner.ballots).collected_time(key)
     }

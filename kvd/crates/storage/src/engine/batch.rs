@@ -1,5 +1,5 @@
-//! A commit group under construction. Each write sees the earlier writes of its group, but readers
-//! see none of them until the group is durable.
+//! A commit group under construction. Each write in the group sees the effects of the earlier ones.
+//! Readers do not see any of the writes until the group is durable.
 
 use super::hint_arcs::HintChange;
 use super::hint_totals::HintTotals;
@@ -27,7 +27,7 @@ pub(super) struct Batch {
     pub(super) written: Vec<(Entry, u64)>,
     /// The change in the record count of each shard. Decrements wrap around.
     pub(super) keys: [u64; SHARDS],
-    /// The hint totals after this group commits, for each target node that it affects.
+    /// The hint totals that each affected target node will have after this group commits.
     pub(super) hints: BTreeMap<Uid, HintTotals>,
     /// The changes to individual hints, used to update the per-arc counts.
     pub(super) hint_changes: Vec<HintChange>,
@@ -38,11 +38,12 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Returns the latest copy of a key.
+    /// Returns the latest object stored for a key, including the writes in this group.
     ///
-    /// The values of a large record are not read if `without_values` can build a sufficient object
-    /// from the pointer record. A corrupt record yields an empty partial object, so its actor is
-    /// not reused and the next write produces a partial copy.
+    /// For a large record, `without_values` is tried first. If it can build the object from the
+    /// pointer record, the values are not read from the log. A corrupt record is returned as an
+    /// empty partial object, so that its actor is not reused and the next write produces a partial
+    /// copy.
     pub(super) fn current_object(
         &self,
         store: &StoreInner,
@@ -90,8 +91,9 @@ impl Batch {
         record.transpose().map_err(|error| store.stop(&error))
     }
 
-    /// Returns the amended pointer that can be written in place of `copy`, if the stored record has
-    /// the same siblings. The caller must have verified that record.
+    /// Builds an amended pointer record that can be written instead of the full `copy`. Returns
+    /// `None` unless the stored record has the same siblings as `copy`. The caller must already
+    /// have verified the stored record.
     pub(super) fn amendment(
         &self,
         store: &StoreInner,

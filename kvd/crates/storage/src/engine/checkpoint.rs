@@ -19,24 +19,26 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// The maximum interval between checks for whether the store has been dropped.
+/// The maximum time that the idle checkpoint thread waits before it checks whether the store has
+/// been dropped.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The age at which the active memtable is checkpointed regardless of its size.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The interval between garbage collections while space is needed urgently. Each one requires a
-/// checkpoint to detect recent deletes.
+/// The interval between garbage collection rounds while disk space is urgently needed. Each round
+/// requires a checkpoint, so that recent deletes are counted as dead bytes.
 const URGENT_GC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The niceness of the checkpoint thread, which lowers its priority relative to requests.
+/// The nice value of the checkpoint thread. It gives the thread a lower CPU priority than the
+/// threads that serve requests.
 const CHECKPOINT_NICENESS: i32 = 10;
 
 /// Runs the checkpoint thread, which flushes frozen memtables to the database.
 ///
-/// The thread triggers value-log garbage collection through `collect` after every checkpoint,
-/// because dead bytes are counted only by checkpoints. It also triggers it periodically while the
-/// disk is full or an operator has asked to reclaim all space.
+/// After every checkpoint, the thread signals `collect` to trigger value-log garbage collection,
+/// because only checkpoints update the dead byte counts. It also triggers garbage collection
+/// periodically while the disk is full or an operator has requested that all space be reclaimed.
 pub(super) fn run(store: &Weak<StoreInner>, spares: &SparePool, collect: &SyncSender<()>) {
     platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
     let mut last = clock::now();
@@ -143,20 +145,22 @@ enum CheckpointTask {
     Stop(String),
 }
 
-/// Returns how many more records must be merged before `memtable` is flushed, given that `merged`
-/// records have been merged since the previous flush.
+/// Returns the number of records that must still be merged before `memtable` may be flushed.
+/// `merged` is the number of records merged since the previous flush.
 ///
-/// While runs need merging, each flush must be preceded by merging more records than it adds. If
-/// merges ran only in idle periods, a steady load would starve them, and eventually all writes
-/// would stall until a whole table was merged. That takes ten seconds with ten million keys.
+/// While sorted runs are waiting to be merged, the thread must merge more records before each flush
+/// than the flush adds. If merges ran only when the store was idle, a steady load would starve
+/// them. All writes would eventually stall until a whole table had been merged, which takes ten
+/// seconds for ten million keys.
 fn merge_debt(memtable: &Memtable, merged: usize) -> usize {
     // With a smaller factor, if all four shards become due together, the last one accumulates too
     // many runs before it is merged.
     (memtable.records.len() * 3 / 2).saturating_sub(merged)
 }
 
-/// Publishes the estimated time needed to pay off the [`merge_debt`], based on the merge rate so
-/// far. The writer uses the estimate for throttling.
+/// Publishes an estimate of the time needed to merge the records counted by
+/// [`remaining_merge_records`], based on the merge rate so far. The writer uses the estimate to
+/// throttle writes.
 fn publish_merge_backlog(store: &StoreInner, merged: usize, took: Duration) {
     let debt =
         read(&store.memtables).frozen.as_ref().map_or(0, |memtable| merge_debt(memtable, merged));
@@ -167,8 +171,8 @@ fn publish_merge_backlog(store: &StoreInner, merged: usize, took: Duration) {
 
 /// Waits for the next task: a memtable flush, a compaction step or a merge step.
 ///
-/// `due` is the time of the next step of a running compaction. `merged` is set if there are runs to
-/// merge, and holds the number of records merged since the last flush.
+/// If a compaction is running, `due` is the time of its next step. If there are runs to merge,
+/// `merged` is the number of records merged since the last flush.
 fn wait_for_task(
     store: &StoreInner,
     last: &mut Instant,
@@ -225,8 +229,8 @@ fn wait_for_task(
     }
 }
 
-/// Flushes a memtable to the database, and to the new file of any running compaction. `keys` is the
-/// record count of each shard after the flush.
+/// Flushes a memtable to the database. If a compaction is running, the memtable is also applied to
+/// the new shard file. `keys` is the record count of each shard after the flush.
 fn flush_memtable(
     store: &StoreInner,
     memtable: &Memtable,
@@ -259,8 +263,8 @@ fn flush_memtable(
     Ok(())
 }
 
-/// Recycles the log segments up to `through` that contain no live records, and truncates the unused
-/// tails of the `ended` segments. All of these segments must have been flushed.
+/// Recycles every log segment up to `through` that has no live records, and truncates the unused
+/// tail of each segment in `closed`. All of these segments must already have been flushed.
 fn recycle_segments(
     store: &StoreInner,
     spares: &SparePool,

@@ -7,8 +7,8 @@ use crate::shards::SHARDS;
 pub struct CompactionProgress {
     /// Whether a compaction is in progress.
     pub running: bool,
-    /// The start time of the current or most recent compaction, in Unix milliseconds. 0 if none has
-    /// started since the store was opened.
+    /// The start time of the current or most recent compaction, in Unix milliseconds, or 0 if no
+    /// compaction has started since the store was opened.
     pub started_at_ms: u64,
     /// The end time of the compaction in Unix milliseconds, or 0 if it has not ended.
     pub ended_at_ms: u64,
@@ -16,9 +16,9 @@ pub struct CompactionProgress {
     pub files_done: usize,
     /// The completed fraction of the compaction, from 0 to 1.
     pub ratio: f64,
-    /// The size of the completed shard files before compaction, in bytes.
+    /// The total size that the already compacted shard files had before compaction, in bytes.
     pub bytes_before: u64,
-    /// The size of the completed shard files after compaction, in bytes.
+    /// The total size of the already compacted shard files after compaction, in bytes.
     pub bytes_after: u64,
     /// The reason why the compaction was aborted, or an empty string if it was not.
     pub error: String,

@@ -1,5 +1,5 @@
-//! Drives a compaction on the checkpoint thread, one shard at a time and in small steps. Checkpoints
-//! take priority.
+//! Runs a compaction on the checkpoint thread. Shards are compacted sequentially and in small
+//! steps, so that checkpoints can take priority.
 
 use super::job::Completion;
 use super::state::StoreInner;
@@ -16,20 +16,21 @@ use tokio::sync::oneshot::error::TryRecvError;
 /// The maximum copy rate of a compaction, which leaves disk bandwidth for requests.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
-/// One compaction step copies at most `STEP_BYTES_MAX`, and at most the write buffer size divided
-/// by `STEP_DIVISOR`. Steps are small because a checkpoint may have to wait for one.
+/// The maximum number of bytes copied in one compaction step. A step is also limited to the write
+/// buffer size divided by `STEP_DIVISOR`. Steps are kept small because a checkpoint may have to
+/// wait for the current step to finish.
 const STEP_BYTES_MAX: usize = 8 * 1024 * 1024;
 const STEP_DIVISOR: usize = 4;
 
-/// The interval between checks for whether the initial checkpoint has finished.
+/// The interval at which a compaction polls for the completion of its initial checkpoint.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state of a running compaction. Each variant holds the earliest time of the next step.
 pub(super) enum Compactor {
-    /// Waiting for the initial checkpoint, which avoids copying records that the memtables
-    /// supersede.
+    /// The compaction is waiting for its initial checkpoint. Flushing first avoids copying records
+    /// that have newer versions in the memtables.
     Checkpoint(Completion<()>, Instant),
-    /// Copying a shard into a new file.
+    /// The compaction is copying a shard into a new file.
     Copy(ShardCopy, Instant),
 }
 
@@ -145,8 +146,8 @@ impl Compactor {
         }
     }
 
-    /// Applies a memtable that has just been flushed to the new shard file too. `targets` tells
-    /// where each shard stored its records.
+    /// Applies a newly flushed memtable to the shard file that is being built. `targets` indicates
+    /// where each shard stored the flushed records.
     pub(super) fn apply_flush(
         self,
         store: &StoreInner,
@@ -156,7 +157,8 @@ impl Compactor {
         self.update_copy(store, |copy| copy.apply_flush(memtable, targets[copy.index()]))
     }
 
-    /// Applies records that have just been merged into shard `index` to the new shard file too.
+    /// Applies the records that were just merged into shard `index` to the shard file that is being
+    /// built.
     pub(super) fn apply_merge(
         self,
         store: &StoreInner,

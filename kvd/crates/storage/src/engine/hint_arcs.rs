@@ -1,7 +1,9 @@
-//! Hint counts by target node and arc of the ring, which show where each target is behind and since when.
+//! Hint counts for each target node and ring arc. They show on which arcs a target node is missing
+//! writes, and for how long.
 //!
-//! Only the writer updates the counts. It counts new hints as it writes them, and scans page by page for
-//! hints that existed at startup. Every hint is therefore counted exactly once, even during the scan.
+//! Only the writer thread updates the counts. It counts new hints as it writes them, and counts the
+//! hints that existed at startup with an incremental scan. Every hint is therefore counted exactly
+//! once, even while the scan is in progress.
 
 use super::hint_totals::{HintTotals, parse_hint_key};
 use crate::record;
@@ -13,8 +15,9 @@ use kvd_core::id::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// The maximum number of arcs tracked across all target nodes, which takes about 3 MiB. A target
-/// that would exceed the limit is not counted by arc until all of its hints are gone.
+/// The maximum number of arcs tracked across all target nodes, which corresponds to about 3 MiB of
+/// memory. If a target would exceed the limit, its per-arc counts are dropped until it has no hints
+/// left.
 const ARCS_MAX: usize = 64 * 1024;
 
 /// Hint counts by target node and arc.
@@ -23,7 +26,8 @@ pub(super) struct ArcCounts {
     counted: BTreeMap<Uid, BTreeMap<u16, HintStats>>,
     /// The total number of arcs in `counted`.
     len: usize,
-    /// The target nodes that are not counted by arc because they exceeded [`ARCS_MAX`].
+    /// The target nodes that have no per-arc counts because tracking them would exceed
+    /// [`ARCS_MAX`].
     untracked: BTreeSet<Uid>,
     progress: ScanProgress,
 }
@@ -31,8 +35,8 @@ pub(super) struct ArcCounts {
 /// The progress of the scan that counts the hints that existed at startup.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 enum ScanProgress {
-    /// The scan has counted all hints for earlier target nodes, and the hints for this target up to
-    /// and including this key.
+    /// The scan is in progress. It has counted the hints of all preceding target nodes, and the
+    /// hints of the given target up to and including the given key.
     Through(Uid, Bytes),
     /// The scan is complete.
     #[default]
@@ -149,8 +153,8 @@ impl ArcCounts {
 }
 
 impl ScanProgress {
-    /// Returns the scan position just before the hints of the first target node in the range that
-    /// starts at `after`.
+    /// Returns the scan position at the start of the next target node's hints. `after` is the lower
+    /// bound on the target's UID.
     fn before(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
         let next = totals.range((after, Bound::Unbounded)).next();
         next.map_or(Self::Done, |(target, _)| {

@@ -18,8 +18,8 @@ pub struct HintTotals {
     pub keys: u64,
     /// The total size of the hints' keys and objects, in bytes.
     pub bytes: u64,
-    /// The time since which the target has continuously had hints, in Unix milliseconds. No hint
-    /// for the target is older.
+    /// The time at which the target's hint count last became nonzero, in Unix milliseconds. No hint
+    /// for the target is older than this.
     pub since_ms: u64,
     /// Whether a hint was rejected for lack of space or discarded. If so, the hints do not cover
     /// every write that the target missed, and anti-entropy must find the rest.
@@ -56,8 +56,8 @@ fn parse_entry(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
     Some((Uid(target), totals))
 }
 
-/// Loads the hint totals from the database, and overrides them with the entries in the `newer`
-/// memtable replayed from the log.
+/// Loads the hint totals from the database. Entries in `newer`, the memtable that was replayed from
+/// the log, override the persisted totals.
 pub(super) fn load(
     shards: &Shards,
     newer: &Memtable,

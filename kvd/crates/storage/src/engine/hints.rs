@@ -37,8 +37,8 @@ impl Store {
         when_synced
     }
 
-    /// Drops the hint for `target` and `key` after delivery, unless the hint no longer matches
-    /// `digest`. Without a digest, the hint is dropped unconditionally.
+    /// Drops the hint for `target` and `key` after it has been delivered. If `digest` is given, the
+    /// hint is dropped only if it still matches the digest.
     pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::DropHint { target, key, digest, synced }, 0);
@@ -74,9 +74,9 @@ impl Store {
             .filter(|it| !it.is_partial()))
     }
 
-    /// Returns up to `limit` hints for `target` in key order, starting after `after` or at the
-    /// first hint. An empty page marks the end. A corrupt hint is returned as a partial object,
-    /// which can only be dropped.
+    /// Returns up to `limit` hints for `target` in key order, starting after the key `after` if it
+    /// is given. An empty result means that no hints remain. A corrupt hint is returned as a
+    /// partial object, and the caller must drop it instead of delivering it.
     pub fn hints(
         &self,
         target: Uid,
@@ -111,8 +111,8 @@ impl Store {
         }
     }
 
-    /// Returns when a hint for `target` was last rejected or discarded. Returns the time at which
-    /// the store was opened if that has not happened since.
+    /// Returns the last time that a hint for `target` was rejected or discarded. If there has been
+    /// no overflow since the store was opened, returns the time at which it was opened.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
         lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened_at)
     }
@@ -122,16 +122,16 @@ impl Store {
         lock(&self.inner.hints).clone()
     }
 
-    /// Counts the next page of the hints that existed at startup. The result tells whether more
-    /// pages remain.
+    /// Counts the next page of the hints that existed at startup. The completion yields `true` if
+    /// more pages remain.
     pub fn count_hints(&self) -> Completion<bool> {
         let (done, when_done) = oneshot::channel();
         self.inner.submit(Job::CountHints { done }, 0);
         when_done
     }
 
-    /// Returns the hint totals of each target node, and its hint counts by arc of the ring. A
-    /// target whose hints have not been counted by arc yet has no arcs.
+    /// Returns the hint totals of each target node, together with the target's hint counts for each
+    /// ring arc. The per-arc counts are missing for a target that has not been scanned yet.
     pub fn hint_arcs(
         &self,
     ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
@@ -154,8 +154,8 @@ impl StoreInner {
         Ok(lock(&self.arcs).count_chunk(target, found, &totals))
     }
 
-    /// Scans up to about `limit` hints for `target`, beginning at the key `start`. Large hints are
-    /// returned as pointer records.
+    /// Scans approximately `limit` hints for `target`, beginning at the key `start`. Large hints
+    /// are returned as pointer records.
     pub(super) fn scan_hints(
         &self,
         target: Uid,

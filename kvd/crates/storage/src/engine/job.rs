@@ -22,12 +22,14 @@ pub(super) const QUEUE_WRITES_MAX: usize = 4096;
 /// [`StoreError::Overloaded`].
 pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 
-/// A client write, merged into the coordinator's copy and ready to be sent, though not synced yet.
+/// A client write that has been applied to the coordinator's copy. It is ready to be sent to the
+/// other replicas, but is not durable yet.
 #[derive(Debug)]
 pub struct PreparedWrite {
-    /// The encoded object, for the other replicas.
+    /// The encoded object to send to the other replicas.
     pub encoded: Bytes,
-    /// The encoded outline of the object, if that is sufficient for an up-to-date replica.
+    /// The encoded outline (the object without its values). It is present only if an up-to-date
+    /// replica can apply the write from the outline alone.
     pub outline: Option<Bytes>,
     /// The number of live values in the object.
     pub siblings: u32,
@@ -71,23 +73,24 @@ pub type PrepareResult = Result<PreparedWrite, StoreError>;
 /// for the rejection.
 pub type PaxosResult = Result<Register, BallotRejected>;
 
-/// Receives the result of an asynchronous store operation.
+/// A channel receiver for the result of an asynchronous store operation.
 pub type Completion<T> = oneshot::Receiver<Result<T, StoreError>>;
 
 pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
-/// A queued job, with the permit for its share of the queue's memory limit.
+/// A queued job, together with the semaphore permit that counts its size against the queue's memory
+/// limit.
 pub(super) type QueuedJob = (Job, OwnedSemaphorePermit);
 
-/// A live record that garbage collection wants to rewrite to a new location in the log.
+/// A request from garbage collection to rewrite a live record at a new location in the log.
 #[derive(Clone)]
 pub(super) struct Relocation {
     pub(super) space: Namespace,
     pub(super) key: Bytes,
     pub(super) location: ValuePointer,
     pub(super) record: Bytes,
-    /// The store's flush count when the database was seen to point to this location. `None` if the
-    /// pointer may be amended.
+    /// The store's flush count at the time when the database pointed to `location`. It is `None` if
+    /// the pointer record may have been amended.
     pub(super) flush_count: Option<u64>,
 }
 
@@ -95,8 +98,8 @@ pub(super) enum Job {
     Coordinate {
         key: Key,
         intent: WriteIntent,
-        /// The primary replica for which the write is stored as a hint, if this node coordinates it
-        /// as a fallback.
+        /// The primary replica that this node substitutes for, if it coordinates the write as a
+        /// fallback. The write is then stored as a hint for that replica.
         fallback_for: Option<Uid>,
         now_ms: u64,
         fresh_actor: Actor,
@@ -138,7 +141,8 @@ pub(super) enum Job {
         only_tombstone: bool,
         synced: CompletionSender,
     },
-    /// Marks a key's old actors, or completes the retirement that all members have `confirmed`.
+    /// Advances actor retirement for a key. Without `confirmed`, the job marks the key's old
+    /// actors. With the digest that all members have confirmed, it removes them.
     Retire {
         key: Key,
         confirmed: Option<Digest>,
@@ -168,7 +172,8 @@ pub(super) enum Job {
         value: Vec<u8>,
         synced: CompletionSender,
     },
-    /// Rewrites each of these records, unless it has been overwritten or removed since it was read.
+    /// Rewrites the given records at the end of the log, skipping any that were overwritten or
+    /// removed after they were read.
     Relocate {
         relocations: Vec<Relocation>,
         done: CompletionSender,

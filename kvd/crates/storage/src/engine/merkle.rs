@@ -1,4 +1,5 @@
-//! Reads for anti-entropy: the Merkle leaf hashes, the record digests in a leaf, and the tombstones.
+//! Read operations for anti-entropy and tombstone collection: Merkle hashes, record digests,
+//! tombstones and expired keys.
 
 use super::store::Store;
 use crate::error::StoreError;
@@ -22,7 +23,7 @@ pub struct DigestPage {
     pub has_more: bool,
 }
 
-/// The state of a key's record, as relevant to tombstone collection.
+/// The state of a key's record, which determines whether tombstone collection can remove it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordState {
     /// The key has no record.
@@ -56,7 +57,7 @@ impl Store {
         Ok(hashes)
     }
 
-    /// Returns a page of the current digests of a keyspace's records in one Merkle leaf.
+    /// Returns a page of record digests for one leaf of a keyspace's Merkle tree.
     ///
     /// `after` is an optional exclusive lower bound, and `through` is an optional inclusive upper
     /// bound. A corrupt record has the digest of an empty partial copy.
@@ -101,8 +102,8 @@ impl Store {
         }
     }
 
-    /// Rebuilds the given leaves of a keyspace's Merkle tree from the records. Returns the number
-    /// of leaves that were wrong.
+    /// Rebuilds the given leaves of a keyspace's Merkle tree from the stored records. Returns the
+    /// number of leaves whose hash was corrected.
     pub fn rebuild_leaves(
         &self,
         keyspace: KeyspaceId,
@@ -113,8 +114,8 @@ impl Store {
         done.map_err(|error| self.inner.stop(&error))
     }
 
-    /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after
-    /// `after` or at the first key. An empty page marks the end.
+    /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after the
+    /// key `after` if it is given. An empty result means that no tombstones remain.
     pub fn tombstones(&self, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, StoreError> {
         self.inner.check_running()?;
         let start =
@@ -128,13 +129,13 @@ impl Store {
         Ok(found.iter().filter_map(key).collect())
     }
 
-    /// Returns up to `limit` keys whose values have all expired by `now_ms`, each with its expiry
-    /// time. The keys are ordered by expiry time and start after `after`. An empty page marks the
-    /// end.
+    /// Returns up to `limit` keys whose values have all expired by `now_ms`, together with their
+    /// expiry times. The keys are ordered by expiry time and start after `after`. An empty result
+    /// means that no expired keys remain.
     ///
-    /// The result reflects the last checkpoint. A key may have been overwritten or deleted since
-    /// then, so these are only candidates. Base any decision on [`Store::expiry`] or
-    /// [`Store::record_state`].
+    /// The result reflects the last checkpoint, and a key may have been overwritten or deleted
+    /// since then. Check each key with [`Store::expiry`] or [`Store::record_state`] before acting
+    /// on it.
     pub fn expired_keys(
         &self,
         after: Option<&(u64, Key)>,
@@ -144,7 +145,7 @@ impl Store {
         self.expired_keys_from(0, after, now_ms, limit)
     }
 
-    /// Returns the same keys as [`Store::expired_keys`], but only those that expire at or after
+    /// Returns expired keys like [`Store::expired_keys`], but skips keys that expired before
     /// `from_ms`.
     pub fn expired_keys_from(
         &self,
@@ -176,9 +177,9 @@ impl Store {
         })
     }
 
-    /// Returns the expiry time and digest of a key's current record. Returns `None` unless every
-    /// sibling is a value with an expiry, because a tombstone does not expire and may be much newer
-    /// than its sibling values.
+    /// Returns the expiry time and digest of a key's current record, or `None` unless every sibling
+    /// is a value with an expiry time. A record that contains a tombstone yields `None`, because
+    /// the tombstone does not expire and may be much newer than the sibling values.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         let summary = self.record_summary(key)?.filter(|summary| !summary.has_tombstone);
         Ok(summary.and_then(|summary| Some((summary.expiry_ms?, summary.digest))))

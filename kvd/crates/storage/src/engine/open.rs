@@ -30,10 +30,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// The maximum number of records marked as corrupt in one checkpoint after a log segment is lost.
+/// The maximum number of records that one checkpoint marks as corrupt after a log segment has been
+/// lost.
 const MARK_BATCH_RECORDS: usize = 10_000;
 
-/// The time without a segment rotation after which surplus spare segments are removed.
+/// The idle timeout for spare segments. If the log does not rotate for this long, surplus spare
+/// segments are removed.
 const SPARE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An error that prevents a store from being opened.
@@ -42,7 +44,7 @@ pub enum OpenError {
     /// The data directory is unusable.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The contents of the store's files are unusable.
+    /// The store's files are corrupt or otherwise invalid.
     #[error(
         "failed to open the store files in {0}: {1}; restore them from a backup, or remove the \
          data directory and rejoin the cluster as a new node"
@@ -257,8 +259,8 @@ impl Store {
     }
 }
 
-/// Returns whether the replayed data is so large that it must be flushed before the store serves
-/// requests. This typically happens only after repeated crashes.
+/// Returns whether the data replayed from the log is so large that it must be flushed before the
+/// store serves requests. This typically happens only after repeated crashes.
 fn needs_flush_before_serving(
     (log_bytes, memtable_bytes): (u64, usize),
     options: &StoreOptions,
@@ -268,8 +270,9 @@ fn needs_flush_before_serving(
         || log_bytes > (2 * memtable_max * LOG_BYTES_PER_MEMTABLE_BYTE) as u64
 }
 
-/// Registers the log segments that contain live records and recycles the others. Returns the
-/// segments that the database references but that are missing.
+/// Registers the log segments that contain live records, and recycles all other flushed segments.
+/// Returns the numbers of any segments that are referenced by the database but missing from the
+/// disk.
 fn adopt_segments(
     shards: &Shards,
     log: &mut Log,
@@ -293,8 +296,8 @@ fn adopt_segments(
     Ok(live_bytes.into_keys().collect())
 }
 
-/// Marks every record that was stored in a missing segment as corrupt in the database. Its digest
-/// then differs from that of every intact copy, so it is recovered from other replicas.
+/// Marks all records that were stored in the `missing` segments as corrupt. The digest of a marked
+/// record matches no intact copy, so the record is then recovered from other replicas.
 fn mark_lost_records(
     shards: &Shards,
     missing: &BTreeSet<u64>,
@@ -321,8 +324,8 @@ fn mark_lost_records(
     Ok(())
 }
 
-/// Replaces spare segments that have been used. Does nothing on a full disk, where the remaining
-/// space is needed for writes that cannot wait.
+/// Creates new spare segments to replace the ones that the log has used. Does nothing if the disk
+/// is full, because the remaining space is needed for essential writes.
 fn replenish(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
     let has_space = || store.upgrade().is_some_and(|store| store.reserve.is_allocated());
     let prepare = || if has_space() { spares.prepare() } else { Ok(()) };
@@ -337,8 +340,9 @@ fn replenish(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
     prepare()
 }
 
-/// Runs the thread that maintains the spare segments. It replenishes the pool whenever the writer
-/// has `taken` a segment, trims the pool while the log is idle, and exits when the writer does.
+/// Runs the thread that maintains the pool of spare segments. The thread replenishes the pool
+/// whenever `taken` signals that the writer has used a spare, and trims the pool while the log is
+/// idle. It exits when the writer thread exits.
 fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receiver<()>) {
     let mut outcome = replenish(store, spares);
     while outcome.is_ok() {

@@ -1,4 +1,5 @@
-//! The store's part in actor retirement: it tracks the keys that need one, and applies each step.
+//! Storage support for actor retirement, which removes obsolete actors from a key's version vector.
+//! This module tracks the candidate keys and applies each retirement step.
 
 use super::batch::Batch;
 use super::job::{Completion, Job};
@@ -13,8 +14,9 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use tokio::sync::oneshot;
 
-/// The maximum number of keys waiting for actor retirement. A key that does not fit is added by its
-/// next write, and does not grow until then.
+/// The maximum number of keys that can be queued for actor retirement. If the queue is full, a key
+/// is skipped and its next write queues it again. The key's version vector cannot grow before that
+/// write.
 const CANDIDATES_MAX: usize = 4096;
 
 impl Store {
@@ -24,12 +26,14 @@ impl Store {
         std::mem::take(&mut *lock(&self.inner.retirement_candidates)).into_iter().collect()
     }
 
-    /// Makes `key` a candidate for retirement if this copy of it needs one.
+    /// Queues `key` for actor retirement if `copy` has actors that should be retired.
     pub fn add_retirement_candidate(&self, key: &Key, copy: &Object) {
         add_candidate(&self.inner, key, copy);
     }
 
-    /// Marks a key's old actors or, given the digest that all members have `confirmed`, removes them.
+    /// Advances actor retirement for a key. If `confirmed` is `None`, marks the key's old actors
+    /// for retirement. Otherwise removes the marked actors, given the digest that all members have
+    /// confirmed.
     pub fn retire(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Retire { key, confirmed, synced }, 0);

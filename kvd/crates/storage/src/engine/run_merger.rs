@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 /// One item in the merge queue.
 enum MergeTask {
     Merge(shards::MergeProgress),
-    /// Notifies these callers that all earlier merges in the queue are complete.
+    /// A marker that notifies the given callers once all earlier merges in the queue are complete.
     Notify(Vec<CompletionSender>),
 }
 
@@ -25,7 +25,8 @@ impl RunMerger {
         !self.0.is_empty()
     }
 
-    /// Schedules a merge of all existing runs, followed by a notification of the `waiting` callers.
+    /// Schedules a merge of all existing runs. The `waiting` callers are notified when the merges
+    /// are complete.
     pub(super) fn schedule_all(&mut self, store: &StoreInner, waiting: Vec<CompletionSender>) {
         self.0.extend(store.shards.pending_merges().into_iter().map(MergeTask::Merge));
         self.0.push_back(MergeTask::Notify(waiting));

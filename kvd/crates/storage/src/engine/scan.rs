@@ -31,9 +31,9 @@ pub struct VerifiedPage {
 }
 
 impl Store {
-    /// Returns a page of this node's copies in `keyspace` whose keys start with `prefix`. The range
-    /// begins after `from` and ends with the token `to`, inclusive. A corrupt record is returned as
-    /// an empty partial copy.
+    /// Returns a page of this node's objects in `keyspace` whose keys start with `prefix`. The scan
+    /// starts after the position `from` and ends at the token `to`, inclusive. A corrupt record is
+    /// returned as an empty partial object.
     pub fn scan(
         &self,
         keyspace: KeyspaceId,
@@ -47,8 +47,8 @@ impl Store {
         Ok(build_page(found, (keyspace, to), limit, object))
     }
 
-    /// Scans like [`Store::scan`], but returns only the outlines of large copies and does not read
-    /// their values.
+    /// Scans like [`Store::scan`], but returns each large object as an outline, which avoids
+    /// reading its values from the log.
     pub fn scan_outlined(
         &self,
         keyspace: KeyspaceId,
@@ -81,9 +81,9 @@ impl Store {
         found.map_err(|error| self.inner.stop(&error))
     }
 
-    /// Returns a page of the copies of one key group that are in `range`, in the range's order. If
-    /// `outlines` is set, large copies are returned without their values, as in
-    /// [`Store::scan_outlined`].
+    /// Returns a page of the objects in one key group whose keys are in `range`, sorted in the
+    /// order that `range` specifies. If `outlines` is set, large objects are returned without their
+    /// values, as in [`Store::scan_outlines`].
     pub fn scan_group(
         &self,
         keyspace: KeyspaceId,
@@ -104,8 +104,9 @@ impl Store {
         Ok(build_page(found, (keyspace, token), limit, copied))
     }
 
-    /// Returns a token up to which the keyspace is known to have no records after `from`. Returns
-    /// `from` itself if no such gap is known.
+    /// Returns the last token of the empty range that follows `from`. The keyspace is known to have
+    /// no records after `from` up to and including the returned token. Returns `from` if no empty
+    /// range is known.
     pub fn empty_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
         self.inner.check_running()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
@@ -160,8 +161,8 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Converts a scanned entry to a copy. A pointer record yields only its outline if `outlines`
-    /// is set.
+    /// Decodes a scanned record into a page entry. If `outlines` is set, a pointer record is
+    /// decoded to its outline only.
     fn decode_copy(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
         let outline = match outlines && record::value_pointer(stored_key, &value).is_some() {
             true => record::outline(&value).and_then(|outline| Outline::decode(outline).ok()),
@@ -197,8 +198,8 @@ fn build_page<Copy>(
     Page { entries, through: through.filter(|(token, _)| *token <= to) }
 }
 
-/// Returns the scan position in `keyspace` after the record under `stored_key` has been examined.
-/// That record may belong to any keyspace. Returns `None` if no later position exists.
+/// Returns the position at which a scan of `keyspace` resumes after it has examined `stored_key`,
+/// which may belong to a different keyspace. Returns `None` at the end of the ring.
 fn position_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<ScanPosition> {
     let (token, record_keyspace, key) = record::parse_key(stored_key)?;
     match record_keyspace.cmp(&keyspace) {

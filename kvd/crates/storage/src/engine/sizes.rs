@@ -9,8 +9,8 @@ use kvd_core::id::KeyspaceId;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
-/// The number of token ranges sampled, with one page of records from each. Keys are placed by hash,
-/// so the average record size is the same in every range.
+/// The number of token ranges that are sampled. One page of records is read from each range. Keys
+/// are distributed by hash, so the average record size is the same in every range.
 const SAMPLED_RANGES: u8 = 16;
 
 impl Store {

@@ -32,7 +32,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-/// The total object size at which a scan page ends.
+/// The size limit of a scan page, in bytes. A page ends once its objects reach this total size.
 pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The configuration of a store.
@@ -51,7 +51,7 @@ pub struct StoreOptions {
     pub hint_bytes_max: u64,
 }
 
-/// Counters and latencies of a store since it was opened.
+/// The counters and latency histograms of a store. They cover the time since the store was opened.
 #[derive(Debug, Default)]
 pub struct StoreMetrics {
     /// The time taken to write and sync each commit group.
@@ -70,10 +70,11 @@ pub(super) struct StoreInner {
     pub(super) segments: Segments,
     pub(super) memtables: RwLock<Memtables>,
     pub(super) options: StoreOptions,
-    /// The last time that a hint was rejected or discarded, by target node. Covers only the time
-    /// since the store was opened.
+    /// The last time that a hint was rejected or discarded, for each target node. The map is not
+    /// persisted across restarts.
     pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
-    /// Keys that were written with more actors than they need.
+    /// The keys that are queued for actor retirement because their version vectors contain more
+    /// actors than necessary.
     pub(super) retirement_candidates: Mutex<BTreeSet<Key>>,
     pub(super) opened_at: Instant,
     /// The hint totals of each target node. Only the writer changes them.
@@ -91,11 +92,11 @@ pub(super) struct StoreInner {
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     /// The state of the current checkpoint.
     ///
-    /// The checkpoint thread takes this lock while it writes the database, and the writer holds it
-    /// while it writes the log. A holder of this lock must therefore never wait for the reserve's
-    /// `database` lock.
+    /// Lock ordering: the checkpoint thread acquires this lock while it writes to the database, and
+    /// the writer holds it while it writes to the log. A thread that holds this lock must therefore
+    /// never wait for the reserve's `database` lock.
     pub(super) checkpoint: Mutex<CheckpointState>,
-    /// Notified whenever `checkpoint` changes.
+    /// The condition variable that is notified whenever `checkpoint` changes.
     pub(super) checkpoint_changed: Condvar,
     /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
@@ -112,28 +113,29 @@ pub(super) struct StoreInner {
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
     pub(super) flush_count: AtomicU64,
-    /// The estimated remaining time of the merges that the frozen memtable is waiting for, or 0 if
-    /// it is not waiting.
+    /// The estimated time in milliseconds until the merges that block the next memtable flush are
+    /// complete, or 0 if no flush is blocked.
     pub(super) merge_backlog_ms: AtomicU64,
     /// The first log segment that contains entries of the active memtable.
     pub(super) first_active_segment: AtomicU64,
-    /// The durable position of the log.
+    /// The position up to which the log is durable.
     pub(super) position: AtomicU64,
 }
 
 /// The state of the pending or running checkpoint.
 #[derive(Default)]
 pub(super) struct CheckpointState {
-    /// The log segments that contain the frozen memtable's entries and no newer ones.
+    /// The log segments that can be released by this checkpoint. They contain entries of the frozen
+    /// memtable and no newer entries.
     pub(super) segments: Option<Vec<u64>>,
     /// The record count of each shard after the checkpoint.
     pub(super) keys: [u64; SHARDS],
     pub(super) waiting: Vec<CompletionSender>,
-    /// Callers that requested a checkpoint while the memtables were empty. Runs may still have to
-    /// be merged for them.
+    /// The callers that requested a checkpoint while the memtables were empty. There is nothing to
+    /// flush, but these callers still wait for the sorted runs to be merged.
     pub(super) merge_waiters: Vec<CompletionSender>,
-    /// Callers that requested a checkpoint while this one was running, and must wait for the next
-    /// one.
+    /// The callers that requested a checkpoint while one was already running. They must wait for
+    /// the next checkpoint.
     pub(super) next_waiters: Vec<CompletionSender>,
     /// Whether a compaction has been requested or is running.
     pub(super) compact: bool,
@@ -198,8 +200,8 @@ impl StoreInner {
         self.stored_entry(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
     }
 
-    /// Returns the record that `stored` contains or points to. The caller must have held a
-    /// `ReadGuard` since it obtained `stored`.
+    /// Returns the full record for the entry `stored`, reading it from the value log if the entry
+    /// is a pointer. The caller must hold a `ReadGuard` that it acquired before reading `stored`.
     pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
         match record::value_pointer(key, &stored) {
             Some(pointer) => Ok(record::resolve(key, stored, self.segments.read(pointer)?)),
@@ -248,8 +250,9 @@ impl StoreInner {
         })
     }
 
-    /// Scans up to about `limit` records that match the filter, from a stored key up to and
-    /// including a token.
+    /// Scans approximately `limit` records that match `filter`, and reads large records from the
+    /// value log. `range` consists of the first stored key and the last token to scan, both
+    /// inclusive.
     pub(super) fn scan_resolved(
         &self,
         range: (&[u8], Token),
@@ -305,8 +308,8 @@ impl StoreInner {
         Ok(recent.merge_over(older, Order::Ascending))
     }
 
-    /// Scans up to one page of records in the given order. The range includes its lower bound and
-    /// excludes its upper bound, which must be a greater stored key in the same key group.
+    /// Scans one page of records from a single key group, in the given order. `range` is a
+    /// non-empty, half-open range of stored keys within the group.
     pub(super) fn scan_key_group(
         &self,
         range: (&[u8], &[u8]),
@@ -333,15 +336,17 @@ impl StoreInner {
     pub(super) fn report_corrupt_record(&self, stored_key: &[u8], why: &record::BadRecord) {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
-        tracing::error!(key = key.as_deref().unwrap_or("?"), %why, "found a corrupt record; treating it as absent");
+        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %why, "found a corrupt record; treating it as absent");
     }
 
-    /// Ensures that `bytes` more bytes fit on the disk, releasing the reserve if necessary.
+    /// Ensures that the disk has room for `bytes` additional bytes, releasing the reserved space if
+    /// necessary.
     pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve.ensure_space(bytes).map_err(|error| self.stop(&error))
     }
 
-    /// Ensures that `bytes` more bytes of log fit on the disk, without waiting for database writes.
+    /// Ensures that the disk has room for `bytes` additional bytes of log data. Does not wait for
+    /// database writes to finish.
     pub(super) fn ensure_space_for_log(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve.ensure_space_for_log(bytes).map_err(|error| self.stop(&error))
     }

@@ -28,7 +28,7 @@ pub struct Store {
     pub(super) inner: Arc<StoreInner>,
 }
 
-/// An encoded copy of a key, with or without its values.
+/// A replica's encoded copy of an object, with or without its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EncodedCopy {
     /// The complete object.
@@ -63,8 +63,8 @@ impl Store {
         self.inner.read_verified(key, record::verify)
     }
 
-    /// Returns this node's encoded copy of `key`, or only its outline if that avoids reading the
-    /// values from the log.
+    /// Returns this node's copy of `key` in encoded form. For a large record, returns only the
+    /// outline if one is available, which avoids reading the values from the log.
     pub fn read_outlined(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
         self.inner.check_running()?;
         let stored_key = record::stored_key(key);
@@ -82,8 +82,8 @@ impl Store {
         }
     }
 
-    /// Returns the rank and dot of the stored write of a key in a last-write-wins keyspace, without
-    /// reading the value.
+    /// Returns the rank and dot of the current version of a key in a last-write-wins keyspace. Does
+    /// not read the value.
     pub fn lww_version(&self, key: &Key) -> Option<(Rank, Dot)> {
         let stored_key = record::stored_key(key);
         // A disk error can be ignored here, because the caller's preceding operation reports it.
@@ -91,11 +91,11 @@ impl Store {
         record::lww_version(&stored_key, &stored)
     }
 
-    /// Applies a client's write under this node's actor. The first result arrives when the new
+    /// Applies a client write, using this node's actor. The first completion resolves when the new
     /// object has been built, and the second when it is durable.
     ///
-    /// If `fallback_for` is set, this node is not a replica of the key, and the write is applied to
-    /// the hint for that replica.
+    /// If `fallback_for` is set, this node is acting as a fallback for that replica, and the write
+    /// is stored as a hint for it.
     pub fn coordinate(
         &self,
         key: Key,
@@ -140,9 +140,11 @@ impl Store {
         self.submit_merge(objects, false)
     }
 
-    /// Merges another replica's outline into this node's copy, without reading or writing a value.
-    /// The first result is false if nothing was changed because the merge needs the whole object.
-    /// The second result arrives when the merged copy is durable.
+    /// Merges another replica's outline into this node's copy, without reading or writing any
+    /// value.
+    ///
+    /// The first completion yields `false` if the merge requires the full object, in which case
+    /// nothing is changed. The second completion resolves when the merged copy is durable.
     pub fn merge_outline(&self, key: Key, outline: Outline) -> (Completion<bool>, Completion<()>) {
         let (merged, when_merged) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -151,8 +153,8 @@ impl Store {
     }
 
     /// Repairs a corrupt or partial copy by merging `merged` into it and clearing the partial flag.
-    /// `merged` must combine the copies of enough other replicas. The local copy is removed if the
-    /// result is empty.
+    /// The caller must have built `merged` from enough other replicas to cover the lost data. The
+    /// local copy is removed if the result is empty.
     pub fn repair_copy(&self, key: Key, merged: Object) -> Completion<()> {
         self.submit_merge(vec![(key, merged)], true)
     }
@@ -164,8 +166,8 @@ impl Store {
         when_synced
     }
 
-    /// Exposes a corrupt copy that cannot be repaired to anti-entropy. From the next checkpoint on,
-    /// its digest differs from that of every intact copy.
+    /// Makes a corrupt copy visible to anti-entropy when it cannot be repaired directly. After the
+    /// next checkpoint, the copy's digest matches no intact copy.
     pub fn expose_corruption(&self, key: Key) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
@@ -179,7 +181,8 @@ impl Store {
         when_synced
     }
 
-    /// Drops this node's copy of a key that it no longer owns, if the copy still matches `digest`.
+    /// Drops this node's copy of a key that the node no longer owns. The copy is dropped only if it
+    /// still matches `digest`.
     pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Remove { key, digest, only_tombstone: false, synced }, 0);
@@ -273,8 +276,8 @@ impl Store {
         self.inner.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Recreates the disk reserve if there is enough free space, and returns whether the reserve is
-    /// allocated. While it is not, callers should reject writes that can be postponed.
+    /// Reallocates the reserved disk space if there is enough free space. Returns whether the
+    /// reserve is allocated. If it is not, callers should reject non-essential writes.
     pub fn restore_reserve(&self) -> Result<bool, StoreError> {
         self.inner.check_running()?;
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
@@ -285,7 +288,8 @@ impl Store {
         self.inner.disk.disk_space()
     }
 
-    /// Returns a receiver whose value changes to the reason when the store stops.
+    /// Returns a watch receiver that holds `None` while the store is running, and the reason once
+    /// the store has stopped.
     pub fn stopped(&self) -> watch::Receiver<Option<String>> {
         self.inner.stopped.subscribe()
     }

@@ -41,8 +41,8 @@ pub(super) fn try_open(path: &Path) -> (DataDirectory, Result<Store, OpenError>)
     (directory, store)
 }
 
-/// Opens a store, and resumes its incarnation as if every other member had confirmed that it saw no
-/// later start.
+/// Opens a store and resumes its previous incarnation, as if all other members had confirmed that
+/// it is the latest one.
 pub(super) fn open(path: &Path) -> (DataDirectory, Store) {
     let (mut directory, store) = try_open(path);
     let store = store.unwrap();
@@ -50,15 +50,15 @@ pub(super) fn open(path: &Path) -> (DataDirectory, Store) {
     (directory, store)
 }
 
-/// Drops a store as if the process had exited, and waits until its threads have closed the files,
-/// so that the test can reopen them. The queue semaphore signals this, because it is dropped after
-/// the files.
+/// Drops a store without closing it, as if the process had exited, and waits until its threads have
+/// closed the files. The wait polls the reference count of the queue semaphore, which is dropped
+/// after the files.
 pub(super) fn drop_and_wait(directory: DataDirectory, store: Store) {
     let permits = Arc::clone(&store.inner.queue_permits);
     drop((store, directory));
     let until = clock::now() + std::time::Duration::from_secs(60);
     while Arc::strong_count(&permits) > 1 {
-        assert!(clock::now() < until, "the store's threads did not release it in time");
+        assert!(clock::now() < until, "timed out waiting for the background threads to release the store");
         std::thread::yield_now();
     }
 }

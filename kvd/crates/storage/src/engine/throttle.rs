@@ -1,9 +1,10 @@
-//! Pure functions that decide how long the writer waits: to fill a commit group, and to apply
-//! backpressure while checkpoints or merges are behind.
+//! Pure functions that compute the writer's delays. The writer waits briefly to fill a commit
+//! group, and pauses to apply backpressure when checkpoints or merges fall behind.
 
 use std::time::Duration;
 
-/// The minimum number of writes in a commit group for the next group to wait for more writes.
+/// The commit group size at which the store is considered busy. After a group with at least this
+/// many writes, the next group waits for more writes to arrive.
 const BUSY_WRITES: usize = 8;
 
 /// The maximum time that a commit group waits for more writes.
@@ -13,35 +14,38 @@ const LINGER_MAX: Duration = Duration::from_micros(600);
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 /// The maximum pause between two commit groups while merges are behind. Only groups with thousands
-/// of records approach it.
+/// of records come close to this limit.
 const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
-/// The time budgeted for flushing a memtable after the merges ahead of it have finished.
+/// The time allowed for flushing a memtable once the merges that block the flush have finished.
 const CHECKPOINT_BUDGET: Duration = Duration::from_secs(2);
 
-/// Returns how long the next commit group waits for more writes, given the previous group's number
-/// of `writes` and the time that its sync `took`.
+/// Returns how long the next commit group waits for more writes. `writes` is the size of the
+/// previous group, and `sync_time` is the duration of its sync.
 ///
-/// Under load, waiting saves 5% of the CPU time of a put, because there are fewer syncs and the
-/// following messages are batched better. Waiting longer than one sync does not pay off.
+/// Under load, waiting reduces the CPU time of a put by 5%, because there are fewer syncs and the
+/// resulting messages are sent in larger batches. Waiting for longer than one sync has no further
+/// benefit.
 pub(super) fn linger_time(writes: usize, took: Duration) -> Duration {
     if writes < BUSY_WRITES { Duration::ZERO } else { took.min(LINGER_MAX) }
 }
 
-/// Returns the pause after a commit group while a checkpoint is running. The group used `consumed`
-/// bytes of the write buffer, and `remaining` bytes are left.
+/// Returns how long to pause after a commit group while a checkpoint is running. The group used
+/// `consumed` bytes of the write buffer, and `remaining` bytes are left.
 ///
-/// The pause slows writes that arrive faster than checkpoints can flush them. Without it they would
-/// fill the buffer and then all stall until the checkpoint ends. A checkpoint that has run for
-/// `elapsed` may need twice that time to finish, so the buffer must last that long.
+/// The pause slows down writes that arrive faster than checkpoints can flush them. Without the
+/// pause, they would fill the buffer and then stall until the checkpoint ends. A checkpoint that
+/// has been running for `elapsed` is assumed to need up to twice that time to finish, and the pause
+/// makes the buffer last that long.
 pub(super) fn checkpoint_pause(consumed: usize, remaining: usize, elapsed: Duration) -> Duration {
     (2 * elapsed).mul_f64(consumed_fraction(consumed, remaining)).min(PAUSE_MAX)
 }
 
-/// A token bucket that limits the write rate while the frozen memtable waits for merges.
+/// A token bucket that limits the write rate while a memtable flush is blocked by merges.
 ///
-/// The duration of the merges can be estimated early, so the remaining write buffer is spread
-/// evenly over it. Writes with a lower average rate are not delayed.
+/// The duration of the merges can be estimated in advance, so the throttle lets writes consume the
+/// remaining write buffer at an even rate over that duration. Writes that arrive at a lower average
+/// rate are not delayed.
 #[derive(Default)]
 pub(super) struct Throttle {
     credit: Duration,

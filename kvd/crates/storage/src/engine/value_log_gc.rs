@@ -1,8 +1,8 @@
 //! The value-log garbage collection thread.
 //!
-//! Large records stay in the log, so overwrites and deletes leave dead bytes in its segments. When
-//! there are too many, this thread rewrites the live records of the emptiest segments, and the next
-//! checkpoint recycles those segments.
+//! Large records remain in the log, so overwrites and deletes leave dead bytes in its segments.
+//! When the dead bytes exceed a threshold, this thread rewrites the live records of the segments
+//! with the least live data. The next checkpoint then recycles those segments.
 
 use super::job::{Job, Relocation};
 use super::state::StoreInner;
@@ -20,31 +20,32 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Garbage collection starts when the dead bytes reach both `DEAD_SEGMENTS_MIN` segments and the
-/// live bytes divided by `DEAD_TO_LIVE_DIVISOR`.
+/// The minimum amount of dead data, in segments, that triggers garbage collection. The dead bytes
+/// must also reach the live bytes divided by `DEAD_TO_LIVE_DIVISOR`.
 const DEAD_SEGMENTS_MIN: u64 = 2;
 const DEAD_TO_LIVE_DIVISOR: u64 = 6;
 
-/// A segment is collected only if its dead bytes reach its length divided by this value.
+/// The divisor that sets the minimum dead fraction of a segment. A segment is collected only if its
+/// dead bytes are at least its length divided by this value.
 const SEGMENT_DEAD_DIVISOR: u64 = 8;
 
-/// The maximum number of segments collected in one round. Their live records use disk space twice
-/// until a checkpoint has flushed the new locations.
+/// The maximum number of segments collected in one round. The limit bounds the extra disk usage,
+/// because each rewritten record exists twice until a checkpoint has persisted its new location.
 const SEGMENTS_MAX: usize = 16;
 /// The maximum number of segments collected in one round when the disk is full.
 const SEGMENTS_MAX_IF_FULL: usize = 4;
 
-/// The rewrite rate when the dead bytes have just reached the threshold. It is low so that requests
-/// take priority.
+/// The rewrite rate in bytes per second when the dead bytes have just reached the threshold. The
+/// rate is low so that requests take priority.
 ///
-/// The rate grows with the cube of the dead bytes: twice as many are reclaimed eight times as fast.
-/// A store with fewer overwrites therefore uses less disk space.
+/// The rate grows with the cube of the dead bytes, so doubling the dead bytes increases it
+/// eightfold. A store with fewer overwrites therefore uses less disk space.
 const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 /// The rewrite rate when an operator has asked to reclaim all space.
 const URGENT_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
 
-/// The target size of one batch of rewritten records. A client write may have to wait for one such
-/// batch.
+/// The target size of one batch of rewritten records, in bytes. A client write may be delayed by
+/// one batch.
 const RELOCATION_BATCH_BYTES: usize = 256 * 1024;
 
 /// The delay before a retry when the write queue is full.
@@ -53,7 +54,7 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 /// The reason for a garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GcReason {
-    /// The dead bytes may have reached the threshold.
+    /// Routine collection, which runs if the dead bytes have reached the threshold.
     DeadBytes,
     /// An operator asked to reclaim all space.
     All,
@@ -62,7 +63,7 @@ pub(super) enum GcReason {
 }
 
 impl GcReason {
-    /// Returns the reason that currently applies to a store.
+    /// Returns the garbage collection reason that matches the store's current state.
     pub(super) fn current(store: &StoreInner) -> Self {
         match () {
             () if !store.reserve.is_allocated() || store.is_full.load(Ordering::Relaxed) => {
@@ -74,7 +75,8 @@ impl GcReason {
     }
 }
 
-/// The garbage collector's state, which tracks segments that earlier rounds selected.
+/// The state of the garbage collector, which tracks the segments that were selected in earlier
+/// rounds.
 #[derive(Default)]
 struct Collector {
     /// Maps each collected segment to the last log segment that received its rewritten records.
@@ -82,13 +84,14 @@ struct Collector {
     /// Segments that still had live records after collection. The next attempt finds their records
     /// by scanning the database.
     needs_full_scan: BTreeSet<u64>,
-    /// Segments that cannot be emptied because they contain a corrupt record, with their live
-    /// bytes.
+    /// The segments that cannot be emptied because they contain a corrupt record. Each segment is
+    /// mapped to its live byte count.
     stuck: BTreeMap<u64, u64>,
 }
 
-/// Runs one garbage collection round for each request from the checkpoint thread, and exits when
-/// that thread does. Holds only a weak reference between rounds, so that the store can be dropped.
+/// Runs the garbage collection thread, which performs one round for each request from the
+/// checkpoint thread and exits when the checkpoint thread exits. Between rounds it holds only a
+/// weak reference to the store, so that the store can be dropped.
 pub(super) fn run(store: &Weak<StoreInner>, requests: &Receiver<()>) {
     let mut collector = Collector::default();
     while requests.recv().is_ok() {
@@ -192,8 +195,8 @@ fn pause(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
     }
 }
 
-/// Runs a checkpoint and waits for it. A full write queue is not an error, because that load
-/// triggers a checkpoint anyway.
+/// Requests a checkpoint and waits for it to complete. A full write queue is not treated as an
+/// error, because such a heavy load triggers a checkpoint anyway.
 fn checkpoint(store: &StoreInner) -> Result<(), StoreError> {
     match store.request_checkpoint().blocking_recv() {
         Ok(Err(StoreError::Overloaded)) => Ok(()),
@@ -218,12 +221,12 @@ struct GcPlan {
     bytes_per_second: f64,
 }
 
-/// Selects the segments to collect, given the bytes `written` to each segment and the bytes that
-/// are still `live`.
+/// Selects the segments to collect, given the total bytes `written` to each segment and the bytes
+/// that are still `live`.
 ///
-/// Selects enough segments to bring the dead bytes well below the threshold, or to meet the goal of
-/// a more urgent reason. `fit` is the number of additional segments that fit on the disk. Selects
-/// nothing if less than one segment would be reclaimed.
+/// A routine collection selects enough segments to bring the dead bytes well below the threshold.
+/// The other values of [`GcReason`] have their own targets. `fit` is the number of additional
+/// segments that fit on the disk. The plan is empty if it would reclaim less than one segment.
 fn plan_gc(
     written: &BTreeMap<u64, u64>,
     live: &BTreeMap<u64, u64>,
@@ -314,7 +317,7 @@ pub(super) fn live_records(
 }
 
 /// Returns the intact live records of a segment by scanning every record in the database. Unlike
-/// [`live_records`], this finds records whose commit group contains a corrupt entry.
+/// [`find_live_records`], this also finds records whose commit group contains a corrupt entry.
 pub(super) fn live_records_by_full_scan(
     store: &StoreInner,
     segment: u64,
@@ -396,7 +399,7 @@ mod tests {
         assert_eq!(
             chosen(4, GcReason::DiskSpace).segments,
             [1, 2],
-            "a full disk allows only a small round"
+            "fewer segments should be collected when the disk is full"
         );
         let squeezed =
             |fit| plan_gc(&lengths, &live(4), (16 * MIB, GcReason::DiskSpace), fit).segments;

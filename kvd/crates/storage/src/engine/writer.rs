@@ -34,11 +34,11 @@ pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
 /// The maximum number of jobs in one commit group. Further jobs wait for the next group.
 const GROUP_WRITES_MAX: usize = 512;
 
-/// The size at which a commit group stops accepting writes that arrived after it was started.
+/// The size in bytes at which a commit group stops accepting newly arrived writes.
 const GATHERED_BYTES_MAX: usize = 128 * 1024;
 
-/// The active memtable is also checkpointed when its log data reaches this multiple of the write
-/// buffer size. This bounds the amount of log that a restart must replay.
+/// The ratio of log size to write buffer size that triggers a checkpoint, even if the memtable is
+/// not full. It bounds the amount of log that a restart must replay.
 pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
 /// The state of the store's single writer thread.
@@ -49,13 +49,13 @@ pub(super) struct Writer {
     additions: RecentIncrements,
     /// The write buffer usage after the previous commit group, in bytes.
     buffer_usage: usize,
-    /// The time at which the current checkpoint started: when its memtable was frozen, or when the
-    /// merges ahead of it finished.
+    /// The start time of the current checkpoint. This is the time at which its memtable was frozen
+    /// or, if merges blocked the flush, the time at which they finished.
     checkpoint_began: Instant,
     /// The time at which the writer resumed after the previous throttling pause.
     resumed_at: Instant,
     throttle: throttle::Throttle,
-    /// How long the next commit group waits for more writes.
+    /// The time that the next commit group waits for more writes.
     linger: Duration,
 }
 
@@ -116,8 +116,9 @@ impl Writer {
         }
     }
 
-    /// Applies the given jobs and any that arrive in the meantime, because one sync costs as much
-    /// as applying dozens of jobs. Returns whether lingering added any jobs to the group.
+    /// Builds a commit group from the given jobs and from any jobs that arrive in the meantime.
+    /// Large groups are more efficient, because one sync costs as much as applying dozens of jobs.
+    /// Returns whether the linger wait added any jobs to the group.
     fn gather_group(
         &mut self,
         store: &StoreInner,
@@ -142,7 +143,8 @@ impl Writer {
         Ok(linger_helped)
     }
 
-    /// Applies jobs to `batch`, which also collects the callers to notify after the commit.
+    /// Applies the jobs in `group` to `batch`, and registers their callers to be notified after the
+    /// commit.
     fn apply(
         &mut self,
         store: &StoreInner,
@@ -353,8 +355,9 @@ impl Writer {
         Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
     }
 
-    /// Coordinates a write as a fallback, because no replica is reachable. The hint for `primary`
-    /// serves as this node's copy, so all writes share one actor until that hint is delivered.
+    /// Coordinates a write as a fallback when no replica is reachable. The hint for `primary`
+    /// serves as this node's copy of the key, so successive writes reuse the same actor until the
+    /// hint is delivered.
     fn coordinate_as_fallback(
         &mut self,
         store: &StoreInner,
@@ -384,7 +387,8 @@ impl Writer {
         Ok(PreparedWrite::new(done.object.encode().into(), &done, intent, now_ms))
     }
 
-    /// Applies a client's write to a copy, under a new dot unless it is a retry.
+    /// Applies a client write to the local copy. The write is assigned a new dot unless it is a
+    /// retry.
     fn apply_client_write(
         &mut self,
         batch: &mut Batch,

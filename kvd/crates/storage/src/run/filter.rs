@@ -1,23 +1,25 @@
-//! A Bloom filter, which rules out most absent keys (Bloom 1970). All bits of a key are in one
-//! cache line (Putze, Sanders, Singler 2007), so a lookup costs one memory fetch.
+//! A blocked Bloom filter (Bloom 1970; Putze, Sanders and Singler 2007), which rules out most
+//! absent keys. All bits for a key are in the same cache line, so a lookup needs only one memory
+//! access.
 
 use bytes::{Buf, BufMut};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The size of a filter line, in 64-bit words and in bits.
+/// The number of 64-bit words in a filter line (one cache line).
 const WORDS: usize = 8;
 const LINE_BITS: u64 = 512;
 
-/// The number of keys per filter line, which gives a false positive rate of a few per thousand.
+/// The number of keys per filter line. This density gives a false positive rate of a few tenths of
+/// a percent.
 const KEYS_PER_LINE: usize = 36;
 
-/// The number of bits set per key, and the number of hash bits that select each of them.
+/// The number of bits that are set for each key.
 const PROBES: usize = 7;
 const PROBE_BITS: u32 = LINE_BITS.ilog2();
 
-/// Returns the filter hash of a key. Filters are stored on disk, so this function must never
+/// Computes the Bloom filter hash of a key. Filters are stored on disk, so this function must never
 /// change.
 pub fn hash(key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
@@ -74,20 +76,22 @@ impl Filter {
     }
 }
 
-/// A Bloom filter that supports insertion concurrently with lookups. It provides no memory
-/// ordering, so a reader must synchronize with an insertion through a lock to be sure of seeing it.
+/// A Bloom filter that supports concurrent insertions and lookups. It uses relaxed memory ordering,
+/// so a lookup is guaranteed to see an insertion only if the two threads synchronize through a
+/// lock.
 #[derive(Debug)]
 pub struct SharedFilter(Vec<[AtomicU64; WORDS]>);
 
 impl SharedFilter {
-    /// Creates an empty filter sized for `keys` keys, using at most `bytes_max` bytes. With twice
-    /// as many keys, the false positive rate rises to a few percent.
+    /// Creates an empty filter that is sized for `keys` keys and uses at most `bytes_max` bytes. If
+    /// twice as many keys are added, the false positive rate rises to a few percent.
     pub fn new(keys: usize, bytes_max: usize) -> Self {
         let lines = keys.div_ceil(KEYS_PER_LINE).min(bytes_max / (8 * WORDS)).max(1);
         Self((0..lines).map(|_| Default::default()).collect())
     }
 
-    /// Adds the key with this [`hash`]. Returns whether the filter reported it as absent before.
+    /// Adds a key by its hash, as computed by [`hash_key`]. Returns `true` if the key was
+    /// definitely absent before.
     pub fn add(&self, hash: u64) -> bool {
         let is_new = !self.may_contain(hash);
         if is_new {
@@ -96,7 +100,7 @@ impl SharedFilter {
         is_new
     }
 
-    /// Returns whether the key with this [`hash`] may have been added.
+    /// Returns whether the key with the given hash may have been added.
     pub fn may_contain(&self, hash: u64) -> bool {
         self.words(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
     }

@@ -18,8 +18,8 @@ use super::sorted_map::key_prefix;
 use bytes::{Buf, BufMut, Bytes};
 use filter::Filter;
 
-/// The maximum size of a block, unless it holds a single larger record. With the database's
-/// overhead, a block fills two pages.
+/// The maximum size of a block in bytes. A block can exceed it only if it holds a single record.
+/// Including the database's overhead, a block of this size fills two pages.
 const BLOCK_BYTES_MAX: usize = 8 * 1024 - 64;
 
 const BLOCK_HEADER_BYTES: usize = 4 + 4;
@@ -84,8 +84,8 @@ impl<'a> Block<'a> {
             .then_some(block)
     }
 
-    /// Returns whether the offsets are in order and end with the values, so that every record is in
-    /// bounds.
+    /// Returns whether the offsets are non-decreasing and the last ones match the lengths of the
+    /// key and value sections. This guarantees that every record is in bounds.
     fn has_valid_offsets(&self) -> bool {
         let mut offsets = self.ends.as_chunks::<OFFSETS_BYTES>().0.iter();
         let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
@@ -141,7 +141,8 @@ pub struct RunHeader {
     /// The number of records in the run.
     pub records: u64,
     filter: Filter,
-    /// The first key of each block, paired with its 16-byte prefix, which decides most comparisons.
+    /// The first key of each block, paired with its 16-byte prefix. Comparing the prefixes usually
+    /// avoids a comparison of the full keys.
     first_keys: Vec<(u128, Bytes)>,
 }
 
@@ -151,13 +152,14 @@ impl RunHeader {
         self.first_keys.len()
     }
 
-    /// Returns whether the run may contain a key with this [`hash`].
+    /// Returns whether the run may contain the key with the given hash, as computed by
+    /// [`hash_key`].
     pub fn may_contain(&self, hash: u64) -> bool {
         self.filter.may_contain(hash)
     }
 
-    /// Returns the index of the only block that can contain `key`, or `None` if the key precedes
-    /// the run.
+    /// Returns the index of the only block that can contain `key`, or `None` if `key` sorts before
+    /// all keys in the run.
     pub fn find_block(&self, key: &[u8]) -> Option<usize> {
         let target = (key_prefix(key), key);
         self.first_keys
@@ -294,7 +296,8 @@ mod tests {
         build_run(&(0..6).map(|number| (vec![number; 12], vec![number; number.into()])).collect())
     }
 
-    /// Recomputes the checksum of a block over the bytes that its own fields declare.
+    /// Recomputes the checksum of a mutated block. The checksummed range is taken from the block's
+    /// own, possibly mutated, length fields.
     fn reseal_block(block: &mut [u8]) -> Option<()> {
         let ends = BLOCK_HEADER_BYTES + u32_at(block.get(4..)?, 0) * OFFSETS_BYTES;
         let last = block.get(BLOCK_HEADER_BYTES..ends)?.last_chunk::<OFFSETS_BYTES>();

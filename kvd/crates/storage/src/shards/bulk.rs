@@ -1,8 +1,8 @@
 //! Bulk writes to a redb table.
 //!
-//! Inserting entries one by one splits pages and leaves them a third empty. If the entries would
-//! modify nearly every page in their key range anyway, the range is rewritten into full pages
-//! instead. That leaves fewer pages to write, store and cache.
+//! Inserting entries individually splits pages and leaves them about one third empty. If a batch of
+//! entries would modify nearly every page in its key range anyway, the whole range is rewritten
+//! into full pages instead. The result has fewer pages to write, store and cache.
 
 use super::DatabaseError;
 use bytes::Bytes;
@@ -11,12 +11,13 @@ use std::ops::Bound;
 
 const PAGE_BYTES: usize = 4096;
 
-/// A range is rewritten only if it contains at most this many existing bytes per written entry. At
-/// two written entries per page, insertion would modify six pages in seven.
+/// The density threshold for a rewrite, in bytes of existing data per written entry. A sparser
+/// batch is inserted instead. The threshold corresponds to two written entries per page, at which
+/// insertion would modify six out of seven pages.
 const BYTES_PER_ENTRY_MAX: usize = PAGE_BYTES / 2;
 
-/// The minimum number of entries for a rewrite. Fewer entries give no reliable estimate of their
-/// density.
+/// The minimum number of entries for a range rewrite. With fewer entries, their density cannot be
+/// estimated reliably.
 const ENTRIES_MIN: usize = 32;
 
 type ByteTable<'a> = Table<'a, &'static [u8], &'static [u8]>;
@@ -27,7 +28,8 @@ pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
 /// The strategy for writing entries to a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriteMethod {
-    /// Rewrites the entries' key range if that is cheaper. Valid only inside [`begin_with`].
+    /// Rewrites the key range that the entries span, if that is cheaper than inserting them. This
+    /// method is valid only inside [`begin_bulk_write`].
     Rewrite,
     /// Inserts the entries one by one.
     Insert,
@@ -81,11 +83,11 @@ struct RangeCopy<'a> {
 }
 
 impl<'a> RangeCopy<'a> {
-    /// Copies the key range that `entries` span, if it should be rewritten.
+    /// Copies the key range that `entries` span, if the range should be rewritten.
     ///
-    /// Returns `None` if the entries are too sparse, or if a corrupt key in or near the range is
-    /// out of order. Such a key would misdirect the cursor and spread corruption from one page to
-    /// the whole range.
+    /// Returns `None` if the entries are too sparse, or if corruption has left a key out of order
+    /// in or near the range. An out-of-order key would misdirect the cursor and spread the
+    /// corruption from one page to the whole range.
     fn to_rewrite(
         table: &ByteTable<'_>,
         entries: &[Entry<'a>],
@@ -172,8 +174,8 @@ impl<'a> RangeCopy<'a> {
     }
 }
 
-/// The amount of data checked just outside a range. It must cover the page in which the range ends
-/// and the next page, which redb may merge with it.
+/// A counter for the data that has been checked just outside a key range. The check must cover the
+/// page in which the range ends and the adjacent page, because redb may merge the two.
 #[derive(Default)]
 struct Margin {
     entries: usize,
@@ -246,7 +248,7 @@ mod tests {
         }
         let stats = inspect(&database, |table| table.stats().unwrap());
         let percent = 100 * stats.stored_bytes() / (stats.leaf_pages() * PAGE_BYTES as u64);
-        assert!(percent >= 90, "{percent} % full");
+        assert!(percent >= 90, "the leaf pages are only {percent}% full");
     }
 
     #[test]
@@ -264,8 +266,8 @@ mod tests {
         std::fs::read(file).unwrap()
     }
 
-    /// Returns two corrupt copies of a database. The key at offset `at` sorts before all other keys
-    /// in one, and after them in the other.
+    /// Returns two corrupted copies of a database file. In the first copy, the key at offset `at`
+    /// is changed to sort before all other keys. In the second, it sorts after them.
     fn corrupted_copies(file: &[u8], at: usize) -> [Database; 2] {
         [b"c", b"o"].map(|byte| {
             let memory = InMemoryBackend::new();

@@ -1,10 +1,10 @@
 //! Shard compaction, which rewrites a shard into a new file without its free pages. The old file
 //! keeps serving requests until the new one replaces it.
 //!
-//! The copy advances in key order, and each step reads the current state of the old file. A record
-//! that a checkpoint flushes in the meantime is either ahead of the copy position, where a later
-//! step finds it, or behind it, in which case it is written to both files. Checkpoints and writes
-//! therefore never wait for a whole file to be copied.
+//! The copy advances in key order, and each step reads the current state of the old file.
+//! Checkpoints can flush records while the copy is in progress. A record ahead of the copy position
+//! is picked up by a later step, and a record behind it is written to both files. Checkpoints and
+//! writes therefore never wait for a whole file to be copied.
 //!
 //! A crash leaves either the old file or the renamed new file, and both have the same contents. An
 //! unfinished copy is removed at the next startup.
@@ -32,7 +32,7 @@ const COPY_SUFFIX: &str = ".new";
 /// The page cache size for the new file. It can be small because the file is written in key order.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The interval between checks for remaining readers of a replaced file.
+/// The interval at which compaction polls for the readers of a replaced shard file to finish.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The new file of a shard that is being compacted.
@@ -69,7 +69,8 @@ impl ShardCopy {
         begun
     }
 
-    /// Copies about `bytes_max` more bytes, and returns the number of bytes copied.
+    /// Copies the next chunk of approximately `bytes_max` bytes, and returns the number of bytes
+    /// copied.
     pub fn step(&mut self, shards: &Shards, bytes_max: u64) -> Result<u64, DatabaseError> {
         catch_redb_panic(|| {
             let from = shards.shard(self.index).begin_read()?.open_table(table(self.space))?;
@@ -103,8 +104,9 @@ impl ShardCopy {
         })
     }
 
-    /// Applies the entries that a checkpoint has just flushed into the old file's tables, if their
-    /// keys are behind the copy position. Runs are copied at the end instead.
+    /// Applies newly flushed entries to the new file if their keys have already been copied.
+    /// Entries that were flushed as a sorted run are skipped, because runs are copied at the end of
+    /// the compaction.
     pub fn apply_flush(
         &mut self,
         memtable: &Memtable,
@@ -126,8 +128,8 @@ impl ShardCopy {
         })
     }
 
-    /// Applies the records that have just been merged into shard `index`, if their keys are behind
-    /// the copy position.
+    /// Applies records that were just merged into shard `index` to the new file, if their keys have
+    /// already been copied.
     pub fn apply_merge(
         &mut self,
         index: usize,
@@ -175,8 +177,8 @@ impl ShardCopy {
         (position * SHARDS as f64 - self.index as f64).clamp(0.0, 1.0)
     }
 
-    /// Replaces the old shard file with the new one. Every checkpoint since the last
-    /// [`ShardCopy::step`] must have been passed to [`ShardCopy::apply_flush`].
+    /// Replaces the old shard file with the new one. Every checkpoint since the last call to
+    /// [`ShardCopy::copy_next_chunk`] must have been passed to [`ShardCopy::apply_flush`].
     pub fn finish(self, shards: &Shards, disk: &dyn Disk) -> Result<(), DatabaseError> {
         let (index, name) = (self.index, copy_name(self.index));
         let old = shards.shard(index);
@@ -224,7 +226,8 @@ impl ShardCopy {
             };
             if expected != found {
                 let what = format!(
-                    "compacted shard has {found:?} (records, hints), expected {expected:?}"
+                    "entry count mismatch after shard compaction: found {found:?} records and \
+                     hints, expected {expected:?}"
                 );
                 return Err(DatabaseError::Corrupted(what));
             }

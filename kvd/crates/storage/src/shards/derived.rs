@@ -1,5 +1,5 @@
-//! Reads of the tables derived from records: the Merkle leaves, the tombstone index and the expiry
-//! index. They do not include records that are still in sorted runs.
+//! Reads from the tables that are derived from records: the Merkle leaves, the tombstone index and
+//! the expiry index. These tables do not reflect records that are still in sorted runs.
 
 use super::runs::{self, RUNS};
 use super::{DatabaseError, Shards, catch_redb_panic, shard_index, tables};
@@ -30,9 +30,9 @@ impl Shards {
         })
     }
 
-    /// Returns a stored key at or after `start` before which the runs contain no records of a
-    /// keyspace. This complements [`Shards::next_leaf`], because records in runs are not in the
-    /// Merkle tree yet.
+    /// Returns a lower bound on the first key of `keyspace` in the sorted runs, searching from
+    /// `start`. Returns `None` if the runs have no such key. This complements
+    /// [`Shards::next_leaf`], because records in runs are not in the Merkle tree yet.
     pub fn next_in_runs(
         &self,
         keyspace: KeyspaceId,
@@ -81,7 +81,7 @@ impl Shards {
     }
 
     /// Rebuilds the given Merkle leaves of a keyspace from their records. Returns the number of
-    /// leaves that were wrong.
+    /// leaves that were corrected.
     pub fn rebuild_leaves(
         &self,
         keyspace: u64,

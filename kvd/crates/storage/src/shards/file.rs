@@ -1,4 +1,5 @@
-//! A single shard file: opening it, and flushing its part of a memtable during a checkpoint.
+//! Operations on a single shard file: opening it, and flushing memtable entries to it during a
+//! checkpoint.
 
 use super::key_filter::{self, KeyFilter};
 use super::runs::{self, RUNS, Runs};
@@ -20,17 +21,18 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 /// a different page.
 const RECORDS_PER_TRANSACTION: usize = 2048;
 
-/// An open shard file. Panics are also caught while it is closed, because redb writes on close and
-/// a handle that has panicked may panic again.
+/// An open shard file. Dropping it catches redb panics, because redb writes to the file on close
+/// and a handle that has already panicked may panic again.
 pub(super) struct Shard {
     pub(super) database: Option<Database>,
     runs: RwLock<Runs>,
     pub(super) key_filter: KeyFilter,
-    /// A cached snapshot of the records as of the last commit, so that reads need not begin a
-    /// transaction. `None` in an unfinished compaction copy and after an error.
+    /// A cached snapshot of the records as of the last commit, which lets reads avoid starting a
+    /// transaction. It is `None` while the shard is an unfinished compaction copy, and after an
+    /// error.
     view: RwLock<Option<Arc<ShardView>>>,
-    /// Held while a new view is created. Readers do not take this lock, because the low-priority
-    /// checkpoint thread may be preempted for a long time while holding it.
+    /// The lock that serializes refreshes of `view`. Readers do not take this lock, because the
+    /// low-priority checkpoint thread may be preempted for a long time while holding it.
     view_refresh_lock: Mutex<()>,
 }
 
@@ -83,8 +85,9 @@ impl Shard {
         Arc::clone(&read(&self.runs))
     }
 
-    /// Begins a transaction that writes records to the table and adds their keys to the key filter.
-    /// Lookups would miss records written in any other way.
+    /// Begins a write transaction, writes `records` to the table and adds their keys to the key
+    /// filter. All writes to the table must use this function, because lookups skip keys that are
+    /// not in the filter.
     pub(super) fn begin_with<'a>(
         &self,
         records: impl Iterator<Item = bulk::Entry<'a>>,

@@ -1,11 +1,13 @@
 //! A Bloom filter over the keys in a shard's record table.
 //!
-//! Every put looks up the record that it replaces. Without the filter, a put of a new key would read a
-//! page only to find nothing, and all writes would wait for that if the table exceeds memory.
+//! Every put looks up the record that it replaces. Without the filter, a put of a new key would
+//! read a page only to find that the key is absent. If the table is larger than memory, that disk
+//! read would block all other writes.
 //!
-//! The filter is not stored. Each checkpoint extends it by scanning a few times as many records as it
-//! flushes, so startup does not wait for it and a node without writes reads nothing. A larger filter is
-//! built the same way once the number of keys has doubled.
+//! The filter is not persisted. It is built incrementally: each checkpoint scans a small multiple
+//! of the number of records that it flushes. Startup therefore does not wait for the filter, and a
+//! node that receives no writes does not scan at all. Once the number of keys has doubled, a larger
+//! filter is built in the same way.
 
 use super::{DatabaseError, OpenTable};
 use crate::locks::lock;
@@ -17,12 +19,12 @@ use redb::ReadableTableMetadata;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 
-/// A key filter uses at most the cache size divided by this value. Its successor uses as much again
-/// while it is being built.
+/// The divisor that limits a key filter to a fraction of the cache size. While a replacement filter
+/// is being built, the memory usage can be twice this limit.
 pub(super) const CACHE_DIVISOR: usize = 16;
 
-/// The number of table records scanned for the filter per record flushed. A page holds about a
-/// dozen records.
+/// The number of table records that a checkpoint scans to build the filter, for each record that it
+/// flushes. A page holds about a dozen records.
 const SCANNED_PER_FLUSHED_RECORD: usize = 4;
 
 /// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
@@ -37,8 +39,9 @@ pub(super) struct KeyFilter {
 
 /// The construction state of the next filter.
 enum NextFilter {
-    /// No filter is being built. The current one was sized for `capacity` keys, and `added` keys
-    /// have been added since, although others may have been removed.
+    /// No filter is being built. `capacity` is the number of keys that the current filter was sized
+    /// for, and `added` is the number of keys inserted since it was built. Removed keys are not
+    /// subtracted.
     Idle { capacity: usize, added: usize },
     /// A filter is being built. It contains the table's keys up to `through`, and all keys added
     /// since construction began.
@@ -52,13 +55,14 @@ impl Default for NextFilter {
 }
 
 impl KeyFilter {
-    /// Creates the state for a table that has no filter yet.
+    /// Creates a key filter that has not been built yet and may use up to `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Returns the complete filter, if there is one. Call this after beginning a transaction,
-    /// because an earlier filter may lack keys that the transaction sees.
+    /// Returns the complete filter, if one has been built. Call this after beginning the read
+    /// transaction, because a filter obtained earlier may lack keys that are visible to the
+    /// transaction.
     pub(super) fn filter(&self) -> Option<Arc<SharedFilter>> {
         self.filter.load_full()
     }
@@ -74,8 +78,9 @@ impl KeyFilter {
         }
     }
 
-    /// Continues building the next filter, if one is needed, before `flushed_records` records are
-    /// flushed. `table` must contain every key added so far.
+    /// Performs the next incremental step of building a new filter, if one is needed. Call this
+    /// before flushing `flushed_records` records, whose number determines the size of the step.
+    /// `table` must contain every key added so far.
     pub(super) fn continue_build(
         &self,
         table: &OpenTable,

@@ -33,22 +33,24 @@ pub(super) const RUNS: TableDefinition<'static, u64, &[u8]> = TableDefinition::n
 /// The approximate size of the records written to a run in one transaction.
 const BYTES_PER_TRANSACTION: usize = 2 * 1024 * 1024;
 
-/// Records are merged into the table once their number reaches the table's record count divided by
-/// this value. Several records then share each page write.
+/// The divisor that sets the size threshold for a merge. Runs are merged once their record count
+/// reaches the table's record count divided by this value, so that several records share each page
+/// write.
 const MERGE_DIVISOR: u64 = 2;
 
-/// The number of runs in a shard that triggers a merge. It is limited because a read checks every
-/// run's filter. With half this limit and ten million keys, a merge would write one table page for
-/// every three records.
+/// The number of runs in a shard that triggers a merge. A higher value would slow down reads, which
+/// check the Bloom filter of every run. A lower value would increase write amplification: with half
+/// this value and ten million keys, a merge would write one table page for every three records.
 const RUNS_MAX: usize = 32;
 
-/// The number of records in a shard's runs that triggers a merge. It is limited because
-/// anti-entropy waits for the merge. Merge time depends on the pages written, and with ten million
-/// keys, a quarter as many records would also modify most pages.
+/// The total number of records in a shard's runs that triggers a merge. The limit exists because
+/// anti-entropy has to wait for the merge. Lowering it would not help much, because merge time
+/// depends on the number of pages written. With ten million keys, a quarter as many records would
+/// still modify most pages.
 const RECORDS_MAX: u64 = 1024 * 1024;
 
-/// The age of the oldest run that triggers a merge. It bounds how stale the derived tables can
-/// become if no caller requests a merge.
+/// The maximum age of a run before it triggers a merge. It bounds the staleness of the derived
+/// tables when no caller requests a merge.
 const RUN_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// The number of records merged into the table in one transaction. Unit tests use a small value so
@@ -99,12 +101,12 @@ pub(super) fn load(blocks: &BlockTable) -> Result<Runs, DatabaseError> {
     Ok(Arc::new(runs))
 }
 
-/// Writes a new run over several transactions.
+/// A writer that stores a new sorted run, using several transactions.
 pub(super) struct RunWriter {
     number: u32,
     builder: RunBuilder,
-    /// The change in live bytes per segment. It is counted when the run is written, because dead
-    /// bytes would otherwise stay unknown until the merge.
+    /// The change in live bytes for each segment. It is computed while the run is written, so that
+    /// garbage collection sees the dead bytes without waiting for the merge.
     live_delta: LiveBytesDelta,
 }
 
@@ -153,8 +155,8 @@ impl RunWriter {
 }
 
 impl Run {
-    /// Looks up a key in this run. An empty record marks a removed key. A missing block means that
-    /// the run has been merged in the meantime, so its records are in the table.
+    /// Looks up a key in this run. An empty record marks a removed key. Returns `None` if the block
+    /// is missing, which means that the run has since been merged into the table.
     pub(super) fn get(
         &self,
         blocks: &BlockTable,
@@ -224,8 +226,8 @@ impl Run {
     }
 }
 
-/// Returns a key in `range` before which these runs contain no matching record, or `None` if they
-/// contain no matching record in the range.
+/// Returns a lower bound on the first key in `range` that matches `filter` in any of the runs.
+/// Returns `None` if no key in the range matches.
 pub(super) fn next_candidate_key(
     (runs, blocks): (&Runs, &BlockTable),
     range: KeyRange<'_>,
@@ -261,8 +263,8 @@ fn read_block(blocks: &BlockTable, at: u64) -> Result<Vec<(Bytes, Bytes)>, Datab
     Ok(block.records().map(|(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value))).collect())
 }
 
-/// Returns up to `limit` records that follow the key `after` in the union of these runs, keeping
-/// only the newest record of each key.
+/// Merges the given runs and returns up to `limit` records whose keys are greater than `after`. If
+/// several runs contain a key, only the newest record is returned.
 fn merge_records(
     blocks: &BlockTable,
     runs: &[Arc<Run>],
@@ -295,7 +297,7 @@ fn merge_records(
     Ok(found)
 }
 
-/// Returns the change in live bytes per segment that these runs cause, relative to the record table
+/// Computes how the given runs change the live bytes of each segment, relative to the record table
 /// in `transaction`.
 pub(super) fn live_bytes_delta(
     runs: &Runs,
@@ -332,8 +334,8 @@ pub struct MergeProgress {
 }
 
 impl MergeProgress {
-    /// Returns the maximum disk space that the next merge step may need, in bytes. Each record may
-    /// cause a leaf page and its share of branch pages to be rewritten.
+    /// Returns an upper bound on the disk space that the next merge step needs, in bytes. In the
+    /// worst case, each record rewrites one leaf page and some branch pages.
     pub fn bytes_max(&self) -> u64 {
         const PAGES_BYTES: u64 = 2 * 4096;
         self.records.min(MERGE_STEP_RECORDS as u64) * PAGES_BYTES
@@ -374,7 +376,7 @@ impl Shard {
         Ok(records * MERGE_DIVISOR >= self.begin_read()?.open_table(RECORDS)?.len()?)
     }
 
-    /// Returns whether the shard has more runs than reads should have to check.
+    /// Returns whether the shard has accumulated so many runs that flushes must wait for a merge.
     pub(super) fn is_behind(&self) -> bool {
         self.runs().len() >= 2 * RUNS_MAX
     }
@@ -386,8 +388,8 @@ impl Shard {
         Some(MergeProgress { index, newest: runs.first()?.number, through: None, records })
     }
 
-    /// Merges the next batch of records from the runs into the table. Returns those records, and
-    /// whether the merge is complete and the runs have been deleted.
+    /// Merges the next batch of records from the runs into the table. Returns the merged records,
+    /// and `true` if the merge is complete and the runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub(super) fn merge(

@@ -38,8 +38,9 @@ pub(super) fn table(space: Namespace) -> ByteTableDefinition {
     }
 }
 
-/// The length of the leaf index at the start of a Merkle leaf's key. The index is aligned like the
-/// top bits of a token, so that a leaf is in the same shard as its records.
+/// The length in bytes of the leaf index at the start of a Merkle leaf's key. The index is
+/// left-aligned, like the top bits of a token, so that a leaf maps to the same shard as its
+/// records.
 const LEAF_INDEX_BYTES: usize = 4;
 const TREE_KEY_BYTES: usize = LEAF_INDEX_BYTES + 8;
 const LEAF_INDEX_SHIFT: u32 = 32 - LEAF_BITS;
@@ -75,8 +76,8 @@ pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
     Some(Leaf { sum: value.try_get_u128().ok()?, records: value.try_get_u64().ok()? })
 }
 
-/// Returns the first leaf in `span` that may contain records of a keyspace. After examining too
-/// many leaves of other keyspaces, it stops early and returns the leaf that it has reached.
+/// Returns the first leaf in `span` that may contain records of a keyspace. If the search examines
+/// [`EXAMINED_RECORDS_MAX`] leaves without a match, it stops early and returns the current leaf.
 pub(super) fn next_leaf(
     tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
     keyspace: u64,
@@ -97,7 +98,7 @@ pub(super) fn expiry_key(expiry_ms: u64, stored_key: &[u8]) -> Vec<u8> {
     [&expiry_ms.to_be_bytes()[..], stored_key].concat()
 }
 
-/// Parses a key built by [`expiry_key`].
+/// Parses a key built by [`encode_expiry_key`].
 pub(super) fn parse_expiry_key(mut key: &[u8]) -> Option<(u64, Bytes)> {
     let expiry_ms = key.try_get_u64().ok()?;
     Some((expiry_ms, Bytes::copy_from_slice(key)))
@@ -322,7 +323,7 @@ pub(super) fn write_hints<'a>(
 }
 
 /// Rebuilds the given Merkle leaves from their records. Returns the number of leaves that were
-/// wrong.
+/// corrected.
 pub(super) fn rebuild_leaves(
     transaction: &WriteTransaction,
     keys: &BTreeSet<TreeKey>,

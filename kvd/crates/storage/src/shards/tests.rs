@@ -27,8 +27,8 @@ const KEYS: u16 = 600;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Flushes a memtable with these writes. Each has a key number and a value length, or `None`
-    /// for a removal.
+    /// Flushes a memtable that contains the given writes. Each write is a key number and a value
+    /// length, where a length of `None` removes the key.
     Checkpoint(Vec<(u16, Option<u16>)>),
     Merge {
         pieces: usize,
@@ -55,7 +55,7 @@ fn stored_key(number: u16) -> Bytes {
     record::stored_key(&key).into()
 }
 
-/// Returns the database entry for a key's write with the sequence number `version`.
+/// Builds the database entry for a write to `key` with the sequence number `version`.
 fn database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
@@ -73,7 +73,7 @@ struct Model {
     records: BTreeMap<Bytes, Bytes>,
     writes: u64,
     memtables: u64,
-    /// The number of steps after which runs existed.
+    /// The number of steps that ended with at least one unmerged run.
     had_runs: usize,
 }
 
@@ -170,7 +170,7 @@ impl Model {
         assert_eq!(
             self.shards.live_bytes_by_segment().unwrap(),
             live_bytes,
-            "wrong live bytes would lose or leak a segment"
+            "incorrect live byte counts would cause a segment to be recycled too early or never"
         );
         for filter in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
             let (mut from, mut found) = (Vec::new(), Vec::new());

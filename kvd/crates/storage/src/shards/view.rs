@@ -22,8 +22,8 @@ const SKIP_AHEAD_THRESHOLD: usize = 64;
 /// A snapshot of one namespace of a shard. Pages freed in the file are not reused while the
 /// snapshot exists.
 pub(super) struct ShardView {
-    /// The runs, captured before the transaction began. Any run merged in between is visible in the
-    /// table.
+    /// The shard's runs, captured before the transaction began. If a run was merged between the
+    /// capture and the start of the transaction, its records are visible in the table.
     runs: Runs,
     blocks: OnceLock<BlockTable>,
     /// The Bloom filter over the table's keys.
@@ -71,8 +71,9 @@ impl ShardView {
         Ok(self.record(key)?.and_then(|found| record::value_pointer(key, &found)))
     }
 
-    /// Returns the keys and locations of the records after the key `after` that are stored in the
-    /// given log segments. The result may exceed `limit`. This scans every record.
+    /// Scans for records that are stored in the given log segments, starting after the key `after`,
+    /// and returns their keys and locations. The result may exceed `limit`. This is a full table
+    /// scan.
     pub(super) fn records_in_segments(
         &self,
         segments: &BTreeSet<u64>,
@@ -98,8 +99,9 @@ impl ShardView {
         Ok(located)
     }
 
-    /// Scans a range for records that match the filter, stopping at the record count or the
-    /// approximate byte size in `bounds`. `last_leaf` is the Merkle leaf in which the range ends.
+    /// Scans a range for records that match `filter`. `bounds` consists of the maximum record count
+    /// and the approximate maximum size in bytes. `last_leaf` is the Merkle leaf in which the range
+    /// ends.
     pub(super) fn scan_chunk(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
@@ -139,7 +141,8 @@ impl ShardView {
         self.overlay_runs(found, range, (ScanFilter::All, limit), order)
     }
 
-    /// Overlays the runs' records in a range on a chunk that was scanned from the table.
+    /// Merges the records that the sorted runs contain in a key range into `older`, a chunk that
+    /// was scanned from the table. Records from the runs take precedence.
     fn overlay_runs(
         &self,
         older: ScanChunk,

@@ -16,12 +16,12 @@
 use crate::record;
 use bytes::{Buf, BufMut, Bytes};
 
-/// The alignment of commit groups, in bytes. The smallest write by a disk or the page cache never
-/// spans two blocks.
+/// The block size, in bytes, to which commit groups are aligned. The smallest unit that a disk or
+/// the page cache writes never spans two blocks.
 pub(super) const BLOCK: usize = 4096;
 
-/// The length of a log segment, except in tests. A commit group that does not fit gets a longer
-/// segment of its own.
+/// The length of a log segment in bytes. Tests use smaller segments. A commit group that exceeds
+/// this length is written to a dedicated, longer segment.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
 const FORMAT: u8 = 1;
@@ -30,11 +30,11 @@ const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
 const GROUP_MAGIC: &[u8; 4] = b"GRUP";
 pub(super) const GROUP_HEADER_BYTES: usize = 4 + 8 + 4 + 4 + 4;
 const ENTRY_HEADER_BYTES: usize = 1 + 2 + 4;
-/// The group count stored in a segment header if the previous segment was not read, so that its
-/// count is unknown.
+/// The sentinel that a segment header stores when the group count of the previous segment is
+/// unknown because that segment was not read.
 pub(super) const UNKNOWN_GROUP_COUNT: u32 = u32::MAX;
-/// The number of bits in a log position that hold the group count. A segment has fewer blocks than
-/// these bits can count.
+/// The number of low bits in a log position that hold the group count. This is enough for one group
+/// in every block of a segment.
 const POSITION_GROUP_BITS: u32 = 16;
 const KIND_RECORD: u8 = 1;
 const KIND_NODE_METADATA: u8 = 2;
@@ -43,7 +43,7 @@ const KIND_HINT: u8 = 3;
 /// The namespace of a stored record: the node's own data, or hints for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Namespace {
-    /// This node's own copies, keyed by stored key.
+    /// The records that this node stores as a replica, keyed by stored key.
     Records,
     /// Hints awaiting delivery, keyed by the target node's UID and the stored key.
     Hints,
@@ -83,8 +83,8 @@ impl Entry {
         }
     }
 
-    /// Copies the entry into its own buffers. A replayed entry shares the buffer of its whole
-    /// segment, and would keep it alive.
+    /// Copies the entry's key and value into newly allocated buffers. A replayed entry otherwise
+    /// shares the buffer of its whole segment, which would keep that buffer in memory.
     pub fn detached(self) -> Self {
         let detached = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         match self {
@@ -189,8 +189,9 @@ pub(super) fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -
     hasher.finalize()
 }
 
-/// Returns the log position after `groups` commit groups in segment `number`. Positions increase
-/// with every group, and across restarts because segment numbers keep increasing.
+/// Returns the log position after `groups` commit groups in segment `number`. The position
+/// increases with every group. It also increases across restarts, because segment numbers are never
+/// reused.
 pub(super) fn position(number: u64, groups: u32) -> u64 {
     let groups = u64::from(groups).min((1 << POSITION_GROUP_BITS) - 1);
     (number << POSITION_GROUP_BITS) | groups
@@ -244,7 +245,8 @@ pub(super) fn parse_segment_header(segment: &[u8], number: u64) -> Option<(u32, 
     Some((if groups == UNKNOWN_GROUP_COUNT { 0 } else { groups }, salt))
 }
 
-/// Returns whether a block starts like a group of segment `number`. The checksum is not verified.
+/// Returns whether a block begins with the header of a commit group of segment `number`. The
+/// checksum is not verified.
 pub(super) fn starts_like_group(block: &[u8], number: u64) -> bool {
     block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
 }

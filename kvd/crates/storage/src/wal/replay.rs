@@ -12,8 +12,8 @@ use crate::disk::{Disk, DiskFile};
 use bytes::Bytes;
 use std::io;
 
-/// A corrupt part of the log that held acknowledged writes. The readable groups around it have been
-/// applied.
+/// A corrupt region of the log that contained acknowledged writes. Replay skips the region and
+/// applies the readable commit groups before and after it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Corruption {
     /// The name of the segment file.
@@ -32,8 +32,9 @@ pub struct ReplayReport {
     pub corruptions: Vec<Corruption>,
 }
 
-/// Replays the segments `live`, which follow segment `applied`. Also returns the number of the last
-/// one and its group count. See [`super::Log::open`] for the other arguments.
+/// Replays the segments listed in `live`, which follow segment `applied`. Returns the replay
+/// report, together with the number and group count of the last segment. See [`super::Log::open`]
+/// for the other arguments.
 pub(super) fn replay(
     disk: &dyn Disk,
     segment_bytes: u64,
@@ -66,8 +67,8 @@ pub(super) fn replay(
     Ok((replayed, before))
 }
 
-/// Passes each readable entry of a segment to `take`, with the location of its value. The entries
-/// share one buffer. Unreadable groups are skipped.
+/// Calls `take` with each readable entry of a segment and the location of the entry's value.
+/// Unreadable commit groups are skipped. All entries share one buffer.
 pub fn read_entries(
     disk: &dyn Disk,
     number: u64,
@@ -108,12 +109,12 @@ impl Segment {
         self.bytes.chunks(BLOCK).any(|block| starts_like_group(block, self.number))
     }
 
-    /// Applies the segment's commit groups, and returns the number of groups that it must have
-    /// contained.
+    /// Applies the segment's commit groups. Returns the number of groups that the segment is known
+    /// to have contained, including corrupt ones.
     ///
-    /// `log_exists` means that the segment was written by a release that writes the header before
-    /// naming the file, so a missing header is corruption. A segment shorter than `min_length` is
-    /// reported as truncated.
+    /// If `log_exists` is set, a missing header is reported as corruption, because the release that
+    /// wrote the segment always writes the header before renaming the file. A segment shorter than
+    /// `min_length` is reported as truncated.
     pub(super) fn replay(
         &self,
         (log_exists, min_length): (bool, u64),

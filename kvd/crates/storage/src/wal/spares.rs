@@ -8,14 +8,15 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The maximum number of spare segments. It covers roughly the segments written and freed between
-/// two checkpoints, plus those kept ready. Surplus segments are removed, although a new segment has
-/// to be written twice.
+/// The maximum number of spare segments. The pool is large enough for the segments that are
+/// typically freed between two checkpoints, plus the minimum that is kept ready. Surplus segments
+/// are deleted, even though replacing one later means writing it twice: once with zeros and once
+/// with data.
 const SPARES_MAX: usize = 10;
 
-/// The number of spare segments kept ready once the log has filled a segment. Until then, one is
-/// enough. A checkpoint may start a segment right after a commit group did, and all writes would
-/// stall while a new file is zero-filled.
+/// The minimum number of spare segments once the log has filled a segment. Before that, the minimum
+/// is one. Two are needed under load, because a checkpoint may start a new segment immediately
+/// after a commit group did, and all writes would stall while a new file is zero-filled.
 pub(super) const READY_IF_BUSY: usize = 2;
 
 /// The pool of segment files that are ready for reuse.
@@ -29,7 +30,8 @@ pub struct SparePool {
 }
 
 impl SparePool {
-    /// Adopts the spare files among `files`, and removes those whose creation was interrupted.
+    /// Creates the pool from the spare segment files among `files`. Spare files whose creation was
+    /// interrupted are deleted.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
@@ -46,8 +48,8 @@ impl SparePool {
         Ok(Self { disk, segment_bytes, names: Mutex::new(names), ready: 1.into() })
     }
 
-    /// Returns a segment without live records to the pool. If `is_low_on_space` is set, the segment
-    /// is removed unless the pool is empty.
+    /// Returns a segment to the pool for reuse. The segment must have no live records. If
+    /// `is_low_on_space` is set, the segment is deleted instead, unless the pool is empty.
     pub fn recycle(&self, number: u64, is_low_on_space: bool) -> io::Result<()> {
         let (name, spare) = (segment_name(number), format!("spare-{number:020}"));
         let keep = {
@@ -68,7 +70,7 @@ impl SparePool {
         self.names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
-    /// Removes all spare segments beyond those that a busy log keeps ready.
+    /// Deletes surplus spare segments, keeping at most [`BUSY_SPARES_MIN`].
     pub fn trim(&self) -> io::Result<()> {
         let mut names = self.names();
         let kept = names.len().min(READY_IF_BUSY);
@@ -77,9 +79,9 @@ impl SparePool {
         surplus.iter().try_for_each(|name| self.disk.remove(name))
     }
 
-    /// Creates one spare segment unless the pool has enough, so that the writer does not have to
-    /// wait for one. If the disk is full, this is left to the writer, which can release the
-    /// reserve.
+    /// Creates one spare segment if the pool is below its minimum, so that the writer does not have
+    /// to wait for one. If the disk is full, no spare is created. The writer then creates the
+    /// segment itself, because it can release the reserve.
     pub fn prepare(&self) -> io::Result<()> {
         if self.has_enough() {
             return Ok(());
@@ -94,7 +96,8 @@ impl SparePool {
         Ok(())
     }
 
-    /// Removes a file of `length` bytes from the pool, or creates one. Returns it with its name.
+    /// Takes a file of `length` bytes from the pool, or creates a new one if none is available.
+    /// Returns the file's name and handle.
     pub(super) fn take(&self, length: u64) -> io::Result<(String, Box<dyn DiskFile>)> {
         let pooled = if length == self.segment_bytes { self.names().pop() } else { None };
         let is_new = pooled.is_none();
@@ -106,7 +109,8 @@ impl SparePool {
         Ok((name, file))
     }
 
-    /// Keeps more segments ready from now on, because the log has filled one.
+    /// Raises the minimum number of spare segments. Called when the log has filled a segment, which
+    /// indicates sustained write load.
     pub(super) fn mark_busy(&self) {
         self.ready.store(READY_IF_BUSY, Ordering::Relaxed);
     }

@@ -112,7 +112,7 @@ fn missing_or_truncated_segment_is_reported() {
     }
 }
 
-/// The sample file is in `kvd/tests/formats` and must never change.
+/// Checks compatibility against the sample file in `kvd/tests/formats`, which must never change.
 #[test]
 fn a_segment_of_format_1_is_read_and_written() {
     let sample = include_bytes!("../../../../tests/formats/log-segment-v1.bin");

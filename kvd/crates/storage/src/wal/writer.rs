@@ -16,7 +16,7 @@ use std::sync::mpsc::SyncSender;
 pub struct Log {
     disk: Arc<dyn Disk>,
     spares: Arc<SparePool>,
-    /// The closed segments that have not been handed to the caller yet.
+    /// The numbers of the closed segments that have not been returned to the caller yet.
     closed_segments: Vec<u64>,
     /// The segments that had already been applied when the log was opened.
     applied: Vec<u64>,
@@ -96,8 +96,8 @@ impl Log {
         Ok(location)
     }
 
-    /// Returns the position recovered when the log was opened. Unless data was lost, it is at least
-    /// as high as any earlier result of [`Log::position`].
+    /// Returns the log position that was recovered when the log was opened. Unless data was lost,
+    /// it is at least as high as any position that [`Log::position`] returned before the restart.
     pub fn recovered_position(&self) -> u64 {
         self.recovered
     }
@@ -137,12 +137,14 @@ impl Log {
         self.offset
     }
 
-    /// Returns whether closing the active segment now would leave little of it unused.
+    /// Returns whether the active segment is nearly full, so that rotating now would waste little
+    /// space.
     pub fn is_nearly_full(&self) -> bool {
         self.length - self.offset <= self.length / 32
     }
 
-    /// Returns the numbers of the closed segments that have not been taken yet.
+    /// Returns the numbers of the closed segments that have not yet been returned by
+    /// [`Log::rotate`] or [`Log::take_closed_segments`].
     pub fn closed_segments(&self) -> &[u64] {
         &self.closed_segments
     }
@@ -154,8 +156,8 @@ impl Log {
         std::mem::take(&mut self.closed_segments)
     }
 
-    /// Takes the numbers of the segments whose entries were all in the database when the log was
-    /// opened.
+    /// Takes the numbers of the segments that had already been fully applied to the database when
+    /// the log was opened.
     pub fn take_applied(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.applied)
     }
@@ -165,8 +167,8 @@ impl Log {
         self.number
     }
 
-    /// Returns the bytes appended since the last [`Log::rotate`], which a restart would have to
-    /// replay.
+    /// Returns the number of bytes appended since the last call to [`Log::rotate`]. A restart would
+    /// have to replay these bytes.
     pub fn appended_bytes(&self) -> u64 {
         self.appended
     }

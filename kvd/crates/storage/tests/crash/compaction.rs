@@ -9,7 +9,8 @@ use kvd_storage::{CompactionProgress, Store};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// Returns a node whose shards contain many free pages, with its directory and store.
+/// Starts a node whose shards contain many free pages. Returns the node, its data directory and its
+/// store.
 fn node_to_compact() -> (Node, DataDirectory, Store) {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();
@@ -41,7 +42,7 @@ fn compaction_reclaims_free_pages_during_concurrent_writes() {
     drop((store, directory));
     node.disk = node.disk.power_loss(&mut Rng::new(4));
     let (directory, store) = node.open().unwrap();
-    assert_eq!(directory.incarnation(), incarnation, "each new file must receive the stop mark");
+    assert_eq!(directory.incarnation(), incarnation, "the stop mark must be written to the compacted shard files");
     node.assert_has_acked_writes(&store);
 }
 
@@ -86,7 +87,7 @@ fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
         let names = node.disk.list().unwrap();
         assert!(!names.iter().any(|name| name.ends_with(".new")), "{names:?}");
         if ended {
-            assert!(moment > 100, "a compaction should need more disk operations");
+            assert!(moment > 100, "the compaction finished after fewer disk operations than expected");
             return;
         }
     }

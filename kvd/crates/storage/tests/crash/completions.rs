@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// The time after which a missing result means that the store is stuck.
+/// The maximum time to wait for a result before the store is considered stuck.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Unpark(Thread);
@@ -92,7 +92,7 @@ pub(crate) fn check_rejects_all_operations(store: &Store, key: &Key) -> Result<(
     Ok(())
 }
 
-/// Scans both keyspaces page by page, and returns every key with its copy.
+/// Scans both test keyspaces page by page, and returns every key with its stored object.
 pub(crate) fn scan_all(store: &Store, limit: usize) -> Result<BTreeMap<Key, Object>, Failure> {
     let mut found = BTreeMap::new();
     for keyspace in ["default", "other"].map(KeyspaceId::from_name) {

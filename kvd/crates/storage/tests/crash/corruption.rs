@@ -23,7 +23,7 @@ struct ReadOutcomes {
     stopped: u32,
 }
 
-/// The point at which the corruption is injected.
+/// The point in the store's lifecycle at which corruption is injected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CorruptionTime {
     AtRest,
@@ -81,7 +81,7 @@ fn read_corrupted(node: &Node, when: CorruptionTime, corrupt: impl Fn(&SimDisk))
     met
 }
 
-/// Returns a cleanly stopped node with 100 keys in its shards.
+/// Creates a node with 100 keys in its shards, and shuts it down cleanly.
 fn node_at_rest() -> Node {
     let mut node = Node::new();
     let (mut directory, store) = node.open().unwrap();

@@ -1,10 +1,10 @@
 //! Crash tests of the store on a simulated disk that injects power loss, ignored syncs, I/O errors,
-//! lack of space and bit flips. After each failure, the store is reopened and compared with a model
-//! of the writes that it acknowledged.
+//! out-of-space errors and bit flips. After each failure, the store is reopened and compared with a
+//! model of the writes that it acknowledged.
 //!
-//! A seed determines the writes of a run, the failure points and the data that survives them. It
-//! does not control the scheduling of the store's threads, so reproducing a failure may take
-//! several attempts. `KVD_SEED=…` replays one seed many times.
+//! A seed determines the writes of a run, the failure points, and which data survives each failure.
+//! It does not control the scheduling of the store's threads, so reproducing a failure may take
+//! several attempts. Set `KVD_SEED` to replay one seed many times.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod compaction;

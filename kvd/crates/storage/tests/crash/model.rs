@@ -45,23 +45,24 @@ pub(crate) enum ModelWrite {
     DropHint,
 }
 
-/// A key's acknowledged copy, and the later unacknowledged writes that may have changed it, in
-/// order.
+/// The model of one key: its acknowledged state, and the unacknowledged writes that followed. The
+/// unacknowledged writes are kept in order, and may or may not have been applied.
 #[derive(Default)]
 pub(crate) struct KeyModel {
     pub(crate) acknowledged: Option<Object>,
     pub(crate) in_doubt: Vec<(ModelWrite, Option<Dot>)>,
 }
 
-/// A node metadata entry's acknowledged value, and the later unacknowledged values that may have
-/// replaced it, in order.
+/// The model of one node metadata entry: its acknowledged value, and the unacknowledged values that
+/// followed. The unacknowledged values are kept in order, and may or may not have been stored.
 #[derive(Default)]
 pub(crate) struct MetadataModel {
     pub(crate) acknowledged: Option<Vec<u8>>,
     pub(crate) in_doubt: Vec<Vec<u8>>,
 }
 
-/// Returns the copy that results from applying `write`, with the dot `dot`, to the copy `local`.
+/// Applies `write` to the object `local` in the model, and returns the resulting object. `dot` is
+/// the dot that the store assigned to the write, if any.
 pub(crate) fn apply_write(
     local: Option<&Object>,
     write: &ModelWrite,
@@ -112,7 +113,8 @@ pub(crate) fn touch_intent(ends_ms: u64) -> WriteIntent {
     }
 }
 
-/// Returns a copy after a touch, or `None` unless the copy has exactly one value.
+/// Applies a touch to `copy` and returns the result. Returns `None` unless the copy has exactly one
+/// value.
 pub(crate) fn apply_touch(copy: &Object, (now_ms, ends_ms): (u64, u64)) -> Option<Object> {
     let clock = &mut HybridClock::resume(Counter(0));
     let minter = DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };
@@ -137,8 +139,8 @@ impl KeyModel {
         Ok(())
     }
 
-    /// Checks that the copy found after a restart is a possible state, and adopts it as the
-    /// acknowledged copy.
+    /// Checks that the object found after a restart is one of the states that the model allows, and
+    /// makes it the new acknowledged state.
     pub(crate) fn resolve(&mut self, found: Option<Object>) -> Result<(), Failure> {
         let found = found.map(|object| object.with_local_actor(None));
         let mut state = self.acknowledged.clone();

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A node whose data is on a simulated disk, and the values it has acknowledged.
+/// A test node whose data is on a simulated disk. It records the values that it has acknowledged.
 pub(crate) struct Node {
     pub(crate) identity_dir: tempfile::TempDir,
     pub(crate) disk: SimDisk,
@@ -91,7 +91,7 @@ impl Node {
         all_succeeded
     }
 
-    /// Writes a few keys at a time until a put fails.
+    /// Writes small batches of keys until a put fails.
     pub(crate) fn put_until_stopped(&mut self, store: &Store, length: usize) {
         for round in 0..2_000 {
             let puts = (0..4).map(|i| self.put(store, (round * 4 + i) % 64, length)).collect();
@@ -107,7 +107,8 @@ impl Node {
         assert!(self.wait_for_puts(puts));
     }
 
-    /// Asserts that every key has its acknowledged value, or a later value whose write is in doubt.
+    /// Asserts that every key has either its acknowledged value or the value of a later,
+    /// unacknowledged write.
     pub(crate) fn assert_has_acked_writes(&self, store: &Store) {
         for (key, value) in &self.acked {
             let object = store.read(key).unwrap().expect("an acknowledged key is missing");
@@ -175,8 +176,8 @@ pub(crate) fn key(name: u32) -> Key {
     Key::new(KeyspaceId::from_name("default"), format!("key-{name}").into()).unwrap()
 }
 
-/// Creates a temporary directory for the identity file. Uses memory if possible, because the
-/// behavior of a real disk is not under test.
+/// Creates a temporary directory for the identity file. Uses a RAM-backed file system if one is
+/// available, because the behavior of the real disk is not under test.
 pub(crate) fn temp_identity_dir() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {

@@ -1,4 +1,4 @@
-//! Tests of the disk reserve on a disk that another process fills.
+//! Tests of the disk reserve when another process fills the disk.
 
 use crate::completions::wait;
 use crate::node::Node;
@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-/// The capacity of the simulated disk and the size of the reserve on it, in bytes.
+/// The capacity of the simulated disk, in bytes.
 const SMALL_DISK: u64 = 400 << 20;
 const RESERVE: u64 = 32 << 20;
 
@@ -74,7 +74,8 @@ fn dead_bytes_are_reclaimed_on_a_full_disk() {
     };
     let until = clock::now() + Duration::from_secs(60);
     while logs() > 6 << 20 {
-        assert!(clock::now() < until, "{} bytes of log for 3 MB of values", logs());
+        assert!(clock::now() < until, "timed out waiting for garbage collection: the log still uses {} bytes for 3 MB of \
+             values", logs());
         assert_eq!(*store.stopped().borrow(), None);
         thread::yield_now();
     }

@@ -31,10 +31,12 @@ const CRASHES: u64 = 1_000;
 /// The number of crashes after which a run ends.
 const CRASHES_PER_RUN: u64 = 6;
 
-/// The number of runs within which ignored syncs must be detected as data loss.
+/// The maximum number of runs that the model may need to detect data loss on a disk that ignores
+/// syncs.
 const IGNORED_SYNC_RUNS: u64 = 30;
 
-/// The number of times that one seed is replayed, because thread scheduling is not deterministic.
+/// The number of times that a seed is replayed. Several replays are needed because thread
+/// scheduling is not deterministic.
 const REPLAYS: u64 = 50;
 
 /// A simulated second replica, which makes its own writes and sends its copies to the store.
@@ -43,7 +45,8 @@ struct Peer {
     clock: HybridClock,
 }
 
-/// One randomized run: a node and the model of its acknowledged writes.
+/// The state of one randomized test run, consisting of a node and a model of its acknowledged
+/// writes.
 struct CrashRun {
     rng: Rng,
     /// The directory that holds the node's identity file. The node's data is on `disk`.
@@ -60,15 +63,16 @@ struct CrashRun {
     /// The actors created by the current incarnation.
     actors: BTreeMap<Key, Actor>,
     incarnation: Option<Incarnation>,
-    /// Whether a dot has been created since the last clean shutdown, so that a crash must end the
-    /// incarnation. A crash while opening a cleanly stopped store need not end it.
+    /// Whether a dot has been created since the last clean shutdown. If so, a crash must end the
+    /// incarnation. Otherwise, a crash while the store is being opened may leave the incarnation
+    /// resumable.
     minted_since_stop: bool,
     dots: BTreeSet<Dot>,
     counter_acked: Counter,
     now_ms: u64,
     requests: u128,
     crashes: u64,
-    /// The highest log position that peers could have been sent.
+    /// The highest log position that the node could have announced to its peers.
     announced_position: u64,
     /// The sequence of node events, included in failure messages.
     events: Vec<&'static str>,
@@ -168,7 +172,8 @@ impl CrashRun {
         self.crashes += 1;
     }
 
-    /// Opens the store, retrying through further crashes, and compares it with the model.
+    /// Opens the store and compares its contents with the model. If an injected fault interrupts
+    /// the open, simulates another crash and retries.
     fn open(&mut self, stopped_cleanly: bool) -> Result<(), Failure> {
         let mut stopped_cleanly = stopped_cleanly;
         loop {
@@ -376,7 +381,8 @@ fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), F
     Ok(())
 }
 
-/// Executes one run and returns its number of crashes. A panic is reported as a failure.
+/// Executes one test run and returns the number of crashes that it simulated. A panic is reported
+/// as a failure.
 fn run(seed: u64, ignore_syncs: bool) -> Result<u64, Failure> {
     let run = || {
         let mut run = CrashRun::new(seed);

@@ -26,10 +26,11 @@ const PAGE: usize = 4096;
 
 const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 
-/// On average, one in this many writes triggers a spontaneous cache write-back.
+/// The inverse probability that a write triggers a spontaneous write-back of cached data.
 const WRITE_BACK_ONE_IN: u64 = 16;
 
-/// The time within which a thread must reach its breakpoint before the test is considered stuck.
+/// The maximum time to wait for a thread to reach its breakpoint before the test is considered
+/// stuck.
 const BREAKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error number for an I/O error.
@@ -38,7 +39,7 @@ pub(crate) const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
 /// The error number for an exhausted disk quota.
 pub(crate) const EDQUOT: i32 = 122;
-/// A pseudo error number that makes the calling thread panic.
+/// A fake error number that makes the calling thread panic instead of returning an error.
 pub(crate) const PANIC: i32 = -1;
 
 /// A small deterministic random number generator (SplitMix64).
@@ -91,7 +92,8 @@ struct State {
     rng: Option<Rng>,
     dead: bool,
     ignores_syncs: bool,
-    /// The number of mutating operations so far. The power fails when it reaches `crash_at`.
+    /// The number of mutating operations performed so far. A power loss is simulated when the count
+    /// reaches `crash_at`.
     operations: u64,
     crash_at: Option<u64>,
     faults: Vec<Fault>,
@@ -124,7 +126,7 @@ pub(crate) enum Operation {
 
 struct Fault {
     operation: Operation,
-    /// The fault affects files whose names contain this string.
+    /// The file name filter. The fault affects only files whose names contain this string.
     name_part: String,
     /// The number of operations that still succeed before the fault is triggered.
     skip: u64,
@@ -139,8 +141,8 @@ struct Breakpoint {
     resume: Receiver<()>,
 }
 
-/// The handle to a thread that is or will be paused at a breakpoint. Dropping the handle resumes
-/// the thread.
+/// A handle for controlling a thread that pauses at a breakpoint. Dropping the handle resumes the
+/// thread.
 pub(crate) struct BreakpointHandle {
     reached: Receiver<()>,
     resume: Sender<()>,
@@ -210,8 +212,8 @@ impl SimDisk {
         state.into_successor(files, names.clone(), names, Vec::new())
     }
 
-    /// Simulates a process kill, which neither loses nor syncs cached data. Returns the handle for
-    /// the new process. All further operations on this handle fail.
+    /// Simulates killing the process. Cached data is kept but not synced. Returns a new handle for
+    /// the restarted process, and makes all further operations on this handle fail.
     pub(crate) fn restart(&self) -> Self {
         let mut state = self.state();
         let files = std::mem::take(&mut state.files);
@@ -384,14 +386,15 @@ impl State {
         Ok(self.dead)
     }
 
-    /// Counts an atomic operation like [`State::begin`], and fails if the power fails during it.
+    /// Counts an atomic operation like [`DiskState::begin_operation`], but returns an error if the
+    /// power loss occurs during the operation.
     fn begin_atomic(&mut self) -> io::Result<()> {
         self.begin()?;
         self.check_alive()
     }
 
-    /// Returns an error if an injected fault matches an operation on a file, or on the directory if
-    /// `id` is `None`.
+    /// Returns an error if an injected fault matches the operation. `id` identifies the file, and
+    /// is `None` for an operation on the directory.
     fn check_fault(&mut self, operation: Operation, id: Option<usize>) -> io::Result<()> {
         let (names, faults) = (&self.names, &mut self.faults);
         for fault in faults.iter_mut().filter(|fault| fault.operation == operation) {

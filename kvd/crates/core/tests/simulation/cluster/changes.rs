@@ -3,7 +3,8 @@
 use super::*;
 use kvd_core::placement::layout::Change;
 
-/// The (N, W, R) settings that a keyspace may be given. All satisfy R + W > N.
+/// The (N, W, R) settings that the simulation can assign to a keyspace. All of them satisfy R + W >
+/// N.
 const QUORUMS: [(u8, u8, u8); 15] = [
     (2, 2, 1),
     (2, 1, 2),
@@ -53,7 +54,7 @@ impl Sim {
         true
     }
 
-    /// Returns whether dead nodes could make up a whole write quorum in the child layout.
+    /// Returns whether any key has at least W dead replicas in the `child` layout.
     fn is_at_risk(&self, child: &Layout) -> bool {
         let keyspace =
             child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
@@ -64,8 +65,8 @@ impl Sim {
         })
     }
 
-    /// Returns whether fewer than two members would remain after merging with concurrent removals.
-    /// A layout needs at least one member.
+    /// Returns whether fewer than two members would remain if `child` were merged with all
+    /// concurrent removals. The check ensures that a merged layout always has at least one member.
     fn removes_too_many(&self, child: &Layout) -> bool {
         let layouts = || self.nodes.iter().flat_map(|node| node.history.layouts());
         let is_gone = |uid: Uid| layouts().any(|layout| layout.removed().contains_key(&uid));
@@ -104,11 +105,12 @@ impl Sim {
         }
     }
 
-    /// Kills a node and removes it as lost.
+    /// Kills a node and removes it from the cluster as lost.
     ///
-    /// The removing node must know every layout that the dead node knew. Otherwise another node
-    /// could have copied its data only from the dead node, for a change that the remaining replicas
-    /// never learned of, and would miss the writes that they acknowledge later.
+    /// The node that commits the removal must know every layout that the dead node knew. Otherwise,
+    /// a new replica could have synchronized only with the dead node, for a layout change that the
+    /// remaining replicas never learned about. The new replica would then miss the writes that they
+    /// acknowledge later.
     fn kill_and_remove_node(&mut self, at: usize) {
         let Some(victim) = self.random_member(at).filter(|victim| *victim != uid(at)) else {
             return;

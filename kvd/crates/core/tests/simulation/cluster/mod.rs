@@ -43,7 +43,8 @@ const WRITES_MAX: usize = 64;
 /// The number of steps before all faults are healed.
 const STEPS: usize = 500;
 
-/// The number of work rounds within which a healed cluster must settle.
+/// The maximum number of rounds that the cluster may take to settle after all faults have been
+/// healed.
 const ROUNDS_MAX: usize = 60;
 
 /// The initial replication settings and size of the cluster.
@@ -64,22 +65,25 @@ pub(crate) struct ClusterSpec {
 /// A bug that is deliberately injected into the simulated daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// A get reads from the newest config even if it is not readable yet.
+    /// A get reads from the newest replica configuration before that configuration is readable.
     ReadBeforeSync,
-    /// A put goes only to the newest config.
+    /// A put is sent only to the newest replica configuration.
     WriteOnlyNew,
-    /// No replica closes a config, but writers still skip configs that a readable one supersedes.
+    /// Replicas never close an old replica configuration, but coordinators still stop writing to it
+    /// once a newer one is readable.
     NoClose,
-    /// A node drops its copies while it still serves reads under their config.
+    /// A node drops its copies while it still serves reads for the replica configuration that they
+    /// belong to.
     DropBeforeRefusing,
-    /// A replica acknowledges a write from a coordinator that does not know all configs.
+    /// A replica acknowledges a write from a coordinator that does not know about all active
+    /// replica configurations.
     StaleAccepted,
     /// A fallback's copy counts toward the quorum of a strict write.
     SloppyCounted,
     /// A new replica synchronizes with only N-W+1 replicas, and so misses writes that were
     /// acknowledged with a smaller W.
     SyncWithMinimum,
-    /// A node that lost its data takes part in quorums immediately.
+    /// A node that has lost its data counts toward quorums before it is back in sync.
     VotesAfterDataLoss,
 }
 
@@ -90,7 +94,7 @@ pub(crate) struct RunStats {
     pub(crate) acked: u64,
     /// The number of successful gets.
     pub(crate) read: u64,
-    /// The number of successful gets of a key that had several configs.
+    /// The number of successful gets that ran while the key had several replica configurations.
     pub(crate) read_in_transition: u64,
     /// The number of committed changes.
     pub(crate) commits: u64,
@@ -115,8 +119,8 @@ impl RunStats {
 /// The reason a run failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Failure {
-    /// A strict get missed a write that was acknowledged, or returned by another get, before it
-    /// began.
+    /// A strict get missed an earlier write. The write had been acknowledged, or returned by
+    /// another get, before the get began.
     Stale(String),
     /// An acknowledged write is missing from too many replicas after healing.
     Lost(String),
@@ -174,8 +178,8 @@ struct Node {
     handoff: Option<moves::Handoff>,
 }
 
-/// The layouts that a write's coordinator knows: its newest layout and the origins of the replica
-/// sets that it writes to.
+/// The coordinator's view of the layouts when it sends a write. It consists of the coordinator's
+/// newest layout and the origin layouts of the target replica sets.
 type KnownLayouts = (LayoutId, Arc<[LayoutId]>);
 
 #[derive(Clone)]
@@ -190,7 +194,7 @@ struct Envelope {
 #[derive(Clone)]
 enum Message {
     Gossip(Arc<History>),
-    /// Stores the object of a put or a read repair.
+    /// A request to store the object from a put or a read repair.
     Store {
         op: u64,
         key: usize,
@@ -251,7 +255,7 @@ enum Message {
         op: u64,
         copy: Option<Register>,
     },
-    /// A state that was decided without the receiver.
+    /// A notification of a register state that was decided without the receiver's participation.
     Learn {
         key: usize,
         register: Register,
@@ -268,7 +272,7 @@ enum Message {
         under: LayoutId,
         through: u64,
     },
-    /// A message from a node to itself that drops its copy after a handoff.
+    /// A message that a node sends to itself to drop its copy after a handoff.
     Drop {
         handoff: u64,
     },
@@ -288,7 +292,8 @@ pub(crate) struct Sim {
     next_id: u64,
     proposals: BTreeMap<u64, registers::Proposal>,
     requests: Vec<registers::ClientRequest>,
-    /// For each key, the versions that clients have seen and the state that each one left.
+    /// For each key, the versions that clients have seen, each paired with the register state at
+    /// that version.
     contexts: Vec<Vec<(Dot, linearizability::State)>>,
     /// A logical clock that advances with every client request and response.
     now: u64,
@@ -296,32 +301,34 @@ pub(crate) struct Sim {
     acked: Vec<WriteMask>,
     /// For each write, the W that the request specified, if any.
     requested_w: Vec<Option<u8>>,
-    /// For each key, the writes that only a dead node had.
+    /// For each key, the writes that were lost because only a dead node stored them.
     lost_writes: Vec<WriteMask>,
-    /// For each key, the writes that gets have returned and that no later get may miss.
+    /// For each key, the writes that gets have already returned. Every later get must also return
+    /// them.
     seen: Vec<WriteMask>,
     /// Whether unreachable nodes are treated as dead during synchronization.
     treats_unreachable_as_dead: bool,
-    /// Whether a live node was treated as dead, so that writes with a reduced W may be missed while
-    /// it is unreachable.
+    /// Whether a live but unreachable node has been treated as dead. If so, reads may miss writes
+    /// with a reduced W while that node is unreachable.
     has_skipped_live_node: bool,
     commits_left: usize,
-    /// The inverse probability of gossiping. Higher values keep the nodes' histories different for
-    /// longer.
+    /// The inverse probability that a node gossips in a given step. With higher values, the nodes'
+    /// layout histories stay divergent for longer.
     gossips_one_in: usize,
-    /// The node, if any, that learns about layouts only when it asks for them.
+    /// The index of a node that receives no gossip, and learns about layouts only by requesting
+    /// them. The index may refer to no member.
     isolated_from_gossip: usize,
     /// Whether to check that reads are monotonic. Set by `KVD_SIM_MONO`.
     monotonic: bool,
     healed: bool,
-    /// Whether an operator has removed the last node that held some write.
+    /// Whether an operator has removed a node that held the only copy of a write.
     has_lost_data: bool,
     stats: RunStats,
     failure: Option<Failure>,
     trace: Option<Vec<String>>,
 }
 
-/// Returns the initial layout for a cluster. Callers plan it once and reuse it for all seeds.
+/// Builds the initial layout for a cluster. Callers build it once and reuse it for all seeds.
 pub(crate) fn first_layout(setting: ClusterSpec) -> Layout {
     let ClusterSpec { n, w, r, members, is_linearizable: agrees } = setting;
     let default = Keyspace {
@@ -477,7 +484,8 @@ impl Sim {
         self.nodes[from].is_up && self.nodes[to].is_up && self.group[from] == self.group[to]
     }
 
-    /// Returns the nodes that are up and, according to their own history, belong to the cluster.
+    /// Returns the nodes that are up and that are cluster members according to their own layout
+    /// history.
     fn active_nodes(&self) -> Vec<usize> {
         (0..NODES).filter(|at| self.nodes[*at].is_up && self.is_member(*at)).collect()
     }
@@ -747,8 +755,8 @@ impl Sim {
         self.drain();
     }
 
-    /// Checks that a put and a get succeed once all active nodes have the same history, even during
-    /// a transition.
+    /// Checks that a put and a get succeed once all active nodes have the same layout history, even
+    /// if a layout transition is in progress.
     fn check_availability(&mut self) {
         let active = self.active_nodes();
         let known = |at: &usize| &self.nodes[*at].history;
@@ -844,8 +852,8 @@ impl Sim {
         }
     }
 
-    /// Returns whether some config has at least W dead replicas, so that acknowledged writes may be
-    /// lost.
+    /// Returns whether any replica configuration has at least W dead replicas, in which case
+    /// acknowledged writes may be lost.
     fn has_too_many_dead(&self) -> bool {
         let dead = |uid: &&Uid| self.nodes[node_of(**uid)].is_dead;
         let mut seen: BTreeSet<*const History> = BTreeSet::new();

@@ -9,7 +9,7 @@ use std::fmt;
 /// A node's synchronization tasks in progress.
 pub(super) struct SyncState {
     id: u64,
-    /// The tasks, each with the partners that it still has to synchronize with.
+    /// The synchronization tasks, each paired with the partner replicas that are still pending.
     tasks: Vec<(SyncTask, BTreeSet<Uid>)>,
 }
 
@@ -37,7 +37,8 @@ pub(super) enum SyncStage {
     Copies,
     /// The partner reports its highest promise. Used only for registers.
     Promises,
-    /// The partner confirms that it has not closed the config in the meantime.
+    /// The partner confirms that it has not closed the replica configuration during the
+    /// synchronization.
     Confirm,
 }
 
@@ -241,7 +242,7 @@ impl Sim {
 
     // === Dropping copies ===
 
-    /// Returns whether an injected bug prevents the node from closing configs.
+    /// Returns whether an injected bug prevents the node from closing old replica configurations.
     fn skips_closing(&self, at: usize) -> bool {
         match self.bug {
             Some(Bug::NoClose) => true,
@@ -327,7 +328,7 @@ impl Sim {
         self.stats.dropped_copies += 1;
     }
 
-    /// Records that a leaving node has handed off all its data, if it has.
+    /// Marks a leaving node's handoff as complete if the node has no data left.
     fn finish_leaving(&mut self, at: usize) {
         let (me, history) = (uid(at), &self.nodes[at].history);
         let leaves = history.head().member(me).is_none() && !history.has_acknowledged_head(me);

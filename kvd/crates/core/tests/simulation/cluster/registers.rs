@@ -19,25 +19,26 @@ use kvd_core::version::object::Record;
 use kvd_core::version::vector::Clock;
 use proposals::{LastDecision, ProposalPurpose};
 
-/// The maximum number of client requests in a run. It is below the 64 clients whose last request a
-/// register records.
+/// The maximum number of client requests in a run. It is less than 64, which is the number of
+/// clients whose latest request a register can record.
 const REQUESTS_MAX: usize = 60;
 
-/// The replicas that promised, each with its start count at the time.
+/// The replicas that have promised a ballot, each mapped to its start count at the time of the
+/// promise.
 type Promises = BTreeMap<Uid, u64>;
 
 /// A node's registers and its other Paxos state.
 #[derive(Default)]
 pub(super) struct Registers {
     pub(super) keys: Vec<Register>,
-    /// The node promises no ballot at or before this time.
+    /// The ballot floor. The node rejects ballots with a time at or below this value.
     floor: u64,
     /// An upper bound on the time of every ballot that the node has promised.
     promised_through: u64,
-    /// The start count of each node, as far as this node knows.
+    /// The latest start count that this node has seen for each node.
     pub(super) starts: [u64; NODES],
-    /// Set after the node lost its data: for each peer, the layout under which it has synchronized
-    /// and a bit set of the keys.
+    /// The recovery progress, present only while the node is recovering from a data loss. Each peer
+    /// is mapped to the layout used for the synchronization and a bit set of the synchronized keys.
     lost: Option<BTreeMap<Uid, (LayoutId, u32)>>,
     /// The last decision for each key, which is kept only in memory.
     last: Vec<Option<LastDecision>>,
@@ -48,7 +49,7 @@ pub(super) struct ClientRequest {
     key: usize,
     change: Change,
     step: Step,
-    /// Whether the client was told that the request was not applied.
+    /// Whether the client received a response saying that the request was not applied.
     is_not_applied: bool,
 }
 
@@ -73,7 +74,7 @@ pub(super) enum AcceptorResponse {
     Refused(BallotRejected),
     /// The acceptor cannot serve the request.
     Failed,
-    /// The proposer does not know all replica sets.
+    /// The proposer's layout history is outdated, so it does not know about all replica sets.
     Stale,
 }
 
@@ -112,7 +113,8 @@ impl Sim {
         self.keyspace.is_linearizable()
     }
 
-    /// Returns whether a message is from the latest start of its sender that the receiver knows.
+    /// Records the sender's start count, and returns whether the message is from the sender's
+    /// latest known start.
     pub(super) fn is_from_latest_start(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
         let known = &mut self.nodes[to].registers.starts[from];
         *known = starts.max(*known);
@@ -124,7 +126,8 @@ impl Sim {
         self.now
     }
 
-    /// Returns a ballot above `above`. Some nodes' clocks are ahead of others.
+    /// Generates a ballot that is greater than `above`. The ballot time includes a simulated clock
+    /// skew that depends on the node.
     fn ballot_above(&mut self, at: usize, above: Ballot) -> Ballot {
         let ahead_ms = [0, 5, 1000][at % 3];
         Ballot::above(above, self.now / 8 + ahead_ms, self.rng.bits())
@@ -136,7 +139,7 @@ impl Sim {
         self.submit_request(at, key, Change::read(), (Observation::Any, None));
     }
 
-    /// Checks that a read and a write succeed when they run one at a time without contention.
+    /// Checks that a read and a write both succeed when they run sequentially, without contention.
     pub(super) fn check_register_availability(&mut self) {
         let active = self.active_nodes();
         for reads in [true, false] {
@@ -351,7 +354,8 @@ impl Sim {
         self.send(to, proposer, Message::PaxosResponse { op, is_accept, response });
     }
 
-    /// Returns a replica's accepted state, if it may serve reads under that layout.
+    /// Returns a replica's accepted register state, or `None` if the replica may not serve reads
+    /// for the layout `under`.
     pub(super) fn read_accepted(
         &mut self,
         (from, to): (usize, usize),
@@ -364,7 +368,7 @@ impl Sim {
         (may && votes).then(|| ours.keys[key].clone())
     }
 
-    /// Applies a state that was decided without this replica.
+    /// Applies a register state that was decided without this replica's participation.
     pub(super) fn learn_register(&mut self, to: usize, key: usize, register: &Register) {
         let (keyspace, token) = (self.keyspace, self.keys[key]);
         if !self.nodes[to].history.is_foreign(uid(to), keyspace, token) {
@@ -410,8 +414,8 @@ impl Sim {
 
     // === Data loss ===
 
-    /// Wipes a node and gives it another node's layouts. Only one node is wiped at a time, because
-    /// wiping more could lose data permanently.
+    /// Wipes a random node's data and gives it the layout history of another node. At most one node
+    /// is recovering at any time, because wiping several could lose data permanently.
     pub(super) fn lose_data(&mut self) {
         let is_whole = |node: &Node| !node.is_dead && node.registers.is_eligible();
         let active = self.active_nodes();

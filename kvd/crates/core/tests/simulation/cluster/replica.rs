@@ -5,7 +5,8 @@ use super::*;
 use kvd_core::placement::history::Coverage;
 
 impl Sim {
-    /// Stores a write and then checks whether it may count toward the quorum.
+    /// Stores a write, and then checks whether the acknowledgement may count toward the write
+    /// quorum.
     pub(super) fn on_store_request(
         &mut self,
         (from, to): (usize, usize),
@@ -29,7 +30,8 @@ impl Sim {
         self.nodes[at].history.check_write((known.0, &known.1), self.keyspace, self.keys[key])
     }
 
-    /// Responds with the replica's copy, if it still serves reads under that layout's config.
+    /// Handles a read request. The replica responds with its copy only if it still serves reads for
+    /// the layout `under`.
     pub(super) fn on_read_request(
         &mut self,
         (from, to): (usize, usize),

@@ -43,8 +43,8 @@ enum NextAction {
 }
 
 impl Sim {
-    /// Returns the replica sets for a get, or for a put with write quorum `w`, with any injected
-    /// bug applied.
+    /// Returns the replica sets for a request, modified by the injected bug if there is one. `w` is
+    /// the write quorum that a put requested, if any.
     pub(super) fn replica_sets(
         &self,
         history: &History,
@@ -94,8 +94,8 @@ impl Sim {
         self.rng.one_in(one_in).then_some(own)
     }
 
-    /// Returns whether a get with read quorum `r` on this config is guaranteed to see a write,
-    /// which requires R + W > N for the W that acknowledged it.
+    /// Returns whether a get with read quorum `r` is guaranteed to see the given write. This
+    /// requires R + W > N, where W is the quorum with which the write was acknowledged.
     fn is_guaranteed_visible(&self, write: usize, r: Option<u8>, config: &ReplicaConfig) -> bool {
         let asked = self.requested_w[write];
         if asked.is_some() && self.has_skipped_live_node {
@@ -142,8 +142,8 @@ impl Sim {
         self.apply_write_steps(id, steps);
     }
 
-    /// Returns the coordinator of a put that `at` receives: either `at` itself or the replica that
-    /// it forwards to.
+    /// Selects the coordinator for a put that arrives at node `at`. The coordinator is either that
+    /// node or the replica to which it forwards the put.
     fn coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
         let ranks = self.random_ranks();
         let coordinates = |at: usize, replica_sets: &ReplicaSets, is_forwarded| {
@@ -425,7 +425,8 @@ impl Sim {
 
     // === Timeouts ===
 
-    /// Makes a random request time out on one replica, hedge, or give up.
+    /// Simulates a timeout in a random request. The timeout fails one replica, triggers a hedged
+    /// read, or abandons the request.
     pub(super) fn time_out_request(&mut self) {
         if self.is_linearizable() {
             return self.time_out_proposal();
@@ -455,7 +456,8 @@ impl Sim {
     }
 }
 
-/// Builds an object with these writes as siblings, each from a different actor.
+/// Builds an object that has one sibling for each write in the mask. Each sibling has a different
+/// actor.
 fn object_from_mask(copy: WriteMask) -> Object {
     let writes = (0..WRITES_MAX as u64).filter(|write| copy >> write & 1 == 1);
     let dot = |write| Dot { actor: Actor(write), counter: Counter(1) };

@@ -1,4 +1,4 @@
-//! Individual scenarios, most of which need an exact order of messages.
+//! Tests of specific scenarios, most of which depend on an exact message order.
 
 use super::node::{Node, add, context_text_length, delete, put, touch, values};
 use kvd_core::version::object::{
@@ -30,7 +30,8 @@ fn retire(node: &mut Node) {
     assert!(node.copy.complete_retirement(node.copy.retirement_digest().unwrap()));
 }
 
-/// Adds 1 in each of `count` incarnations.
+/// Crashes the node and then increments the counter by 1, `count` times. Each increment therefore
+/// uses a new incarnation.
 fn add_across_crashes(node: &mut Node, count: u64) {
     for now_ms in 1..=count {
         node.crash();

@@ -1,5 +1,5 @@
-//! Tests for counters, touches, contexts and actor retirement: individual examples, and a
-//! simulation of one key's replicas, fallbacks and clients.
+//! Tests of counters, touches, causal contexts and actor retirement. They consist of hand-written
+//! scenarios and a randomized simulation of the replicas, fallbacks and clients of one key.
 
 mod examples;
 mod node;

@@ -1,4 +1,4 @@
-//! One node's copy of the key, and the requests that it coordinates.
+//! A simulated node that stores one key and coordinates writes to it.
 
 use bytes::Bytes;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
@@ -60,7 +60,7 @@ impl Node {
         }
     }
 
-    /// Coordinates and stores a write, and returns the context of the reply.
+    /// Coordinates a write and stores the result. Returns the causal context for the client.
     pub(crate) fn try_apply(
         &mut self,
         intent: &WriteIntent,

@@ -1,9 +1,10 @@
-//! A seeded simulation of one key with three replicas, two fallbacks, clients with old contexts,
-//! crashes, delayed and lost messages, and actor retirement.
+//! A seeded simulation of one key with three replicas and two fallbacks. It covers clients with
+//! stale contexts, crashes, delayed and lost messages, and actor retirement.
 //!
-//! The oracle shares no code with the object. Every write has a number, and each copy carries two
-//! explicit sets: the writes that it has received, and the writes that a client saw and replaced.
-//! Each increment adds a distinct power of two, so a sum identifies its increments.
+//! The results are checked against an oracle that shares no code with the object implementation.
+//! The oracle numbers every write and tracks two sets for each copy: the writes that the copy has
+//! received, and the writes that a client has read and then replaced. Each increment adds a
+//! distinct power of two, so a counter's value identifies the increments that it contains.
 
 use super::node::{Node, add, context_text_length, delete, put, touch, values};
 use kvd_core::version::object::{
@@ -17,11 +18,12 @@ const NODES: usize = REPLICAS + 2;
 const STEPS: u64 = 700;
 const STEP_MS: u64 = 10;
 
-/// A message is lost if it is not delivered within this time. The grace period must be longer.
+/// The time after which an undelivered message is dropped. The retirement grace period must be
+/// longer than this.
 const MESSAGE_LIFETIME_MS: u64 = 500;
 const GRACE_MS: u64 = MESSAGE_LIFETIME_MS + STEP_MS;
 
-/// The number of bits in a positive 64-bit sum.
+/// The maximum number of increments in a run. Each increment uses one bit of a positive 64-bit sum.
 const ADDS_MAX: usize = 62;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +41,7 @@ enum Workload {
     Mixed,
 }
 
-/// A safety rule that the simulated cluster breaks.
+/// An injected bug that makes the simulated cluster violate one safety rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
     IgnoresReplicas,
@@ -96,12 +98,13 @@ struct Simulation {
     oracles: Vec<Oracle>,
     network: Vec<Message>,
     clients: Vec<Client>,
-    /// A node that neither sends nor receives.
+    /// The node that is currently partitioned from all other nodes, if any.
     isolated: Option<usize>,
     /// Whether the isolated node is also unreachable for clients.
     is_down: bool,
     writes: usize,
-    /// All writes that any later write has replaced, even if that later write was lost.
+    /// All writes that have been replaced by a later write, including cases where the later write
+    /// was lost.
     replaced: Writes,
     /// The retirement digest that all members confirmed, and the time of the first confirmation.
     confirmed: Option<(u128, u64)>,
@@ -171,7 +174,7 @@ impl Simulation {
         matches!(self.workload, Workload::Counter | Workload::Windows)
     }
 
-    /// Returns the writes that make up the visible values.
+    /// Returns the set of writes that contribute to an object's visible values.
     fn visible(&self, object: &Object) -> Writes {
         let values = values(object, self.now_ms).into_iter();
         let numbers = values.map(|(text, _)| text.parse::<u128>().unwrap_or(u128::MAX));
@@ -183,8 +186,8 @@ impl Simulation {
         }
     }
 
-    /// Merges the copies of a random set of nodes. Also returns whether the set includes every
-    /// replica.
+    /// Reads and merges the copies of a random set of nodes. Returns the merged object, the merged
+    /// oracle, and whether every replica was read.
     fn read_random_nodes(&mut self) -> (Object, Oracle, bool) {
         let mask = self.below(1 << NODES) | self.below(1 << NODES);
         let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
@@ -204,7 +207,8 @@ impl Simulation {
         self.clients[client] = Client { context, seen_writes, retirements: self.retirements };
     }
 
-    /// Generates the next request, and returns it with the writes that it replaces.
+    /// Generates the next client request. Returns the request and the set of writes that it
+    /// replaces.
     fn next_request(&mut self, node: usize, client: usize) -> Option<(WriteIntent, Writes)> {
         let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
         let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
@@ -320,8 +324,8 @@ impl Simulation {
         self.oracles[to].merge(&oracle);
     }
 
-    /// Copies a node's object to a random replica. For a fallback this is a hinted handoff, which
-    /// then drops the hint; for a replica it is a repair.
+    /// Copies a node's object to a random replica. If the source is a fallback, this simulates a
+    /// hinted handoff and drops the hint. If the source is a replica, it simulates a repair.
     fn hand_off(&mut self, from: usize) {
         let to = self.below(REPLICAS);
         if self.isolated != Some(from) && self.isolated != Some(to) {

@@ -1,12 +1,13 @@
-//! Merging of sorted runs under continuous load.
+//! Tests that sorted runs are merged under continuous write load.
 
 use super::*;
 use std::collections::VecDeque;
 
-/// The table size, large enough that several memtables are flushed as runs before a merge.
+/// The number of keys in the table. It is large enough that several memtables are flushed as sorted
+/// runs before a merge starts.
 const KEYS: u64 = 10_000;
 
-/// A write buffer that holds a few hundred records.
+/// The write buffer size, which is enough for a few hundred records.
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 #[test]

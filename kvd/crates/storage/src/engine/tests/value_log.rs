@@ -26,7 +26,7 @@ fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
     files.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("log-")).collect()
 }
 
-/// Reads a key and overwrites it with the context of that read.
+/// Reads a key and overwrites it, using the causal context from the read.
 fn overwrite(store: &Store, name: &str, value: &str, request: u128) {
     let seen = store.read(&key(name)).unwrap_or_default();
     let context = Some(seen.map_or_else(Clock::new, |copy| copy.clock().clone()));
@@ -122,7 +122,7 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
     has_all(&store);
 }
 
-/// Touches a key and returns the object for the other replicas.
+/// Updates a key's expiry time, and returns the object that would be sent to the other replicas.
 fn touch(store: &Store, name: &str, ends_ms: u64) -> Object {
     let (request, ends_ms) = (RequestId(0), Some(ends_ms));
     let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: ends_ms };

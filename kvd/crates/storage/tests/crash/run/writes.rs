@@ -21,7 +21,7 @@ pub(super) enum PendingWrite {
     Merge(Key, Object, Completion<()>),
     /// A touch that this node coordinates, with its time and the new expiry.
     Touch(Key, (u64, u64), Completion<()>),
-    /// A merge of this object's outline.
+    /// A merge of the given object's outline.
     Outline(Key, Object, Completion<bool>, Completion<()>),
     CollectTombstone(Key, Digest, Completion<()>),
     Hint(Key, Object, Completion<()>),
@@ -86,7 +86,8 @@ impl CrashRun {
         PendingWrite::Coordinate(key, intent, actor, prepared, synced)
     }
 
-    /// Touches a large value in one of the ways that a touch can reach a store.
+    /// Submits a touch of a random large value. The touch is randomly submitted as a hint, a full
+    /// merge, an outline merge or a coordinated write. Returns `None` if there is no large value.
     fn submit_touch(&mut self) -> Option<PendingWrite> {
         let is_hint = self.rng.one_in(5);
         let copies = if is_hint { &self.hints } else { &self.copies };
@@ -125,8 +126,8 @@ impl CrashRun {
         })
     }
 
-    /// Changes the simulated wall clock, which may stand still, advance, jump forward or be set
-    /// back.
+    /// Randomly updates the simulated wall clock. The clock may stay the same, advance slightly, or
+    /// jump forward or backward.
     fn step_wall_clock(&mut self) {
         match self.rng.below(20) {
             0 => self.now_ms = self.now_ms.saturating_sub(self.rng.below(100_000)),
@@ -173,7 +174,8 @@ impl CrashRun {
         }
     }
 
-    /// Returns the peer's copy of a key, usually after applying a new write on the peer.
+    /// Returns the simulated peer's object for a key. In most cases, a new write is first applied
+    /// on the peer.
     fn peer_object(&mut self, key: &Key) -> Object {
         let local = self.peer.copies.get(key).cloned();
         if let Some(known) = local.clone().filter(|_| self.rng.one_in(4)) {
@@ -326,8 +328,8 @@ impl CrashRun {
         self.record_write(key, write, dot, acked)
     }
 
-    /// Returns the copy that the writer sees, which includes the unacknowledged writes of its
-    /// commit group.
+    /// Returns a key's object as the writer thread sees it, including the unacknowledged writes in
+    /// the current commit group.
     fn copy_in_writer(&self, key: &Key) -> Result<Option<Object>, Failure> {
         let Some(copies) = self.copies.get(key) else { return Ok(None) };
         let mut writes = copies.in_doubt.iter();

@@ -14,8 +14,8 @@ fn sync(disk: &SimDisk, name: &str) {
     disk.sync_directory().unwrap();
 }
 
-/// Returns the distinct contents of the file `name` after many simulated power losses. `None` means
-/// that the file was lost.
+/// Simulates many power losses, and returns the set of contents that the file `name` had
+/// afterwards. `None` means that the file was lost.
 fn contents_after_power_loss(name: &str, prepare: impl Fn(&SimDisk)) -> BTreeSet<Option<Vec<u8>>> {
     let lose = |seed| {
         let disk = SimDisk::new(seed);

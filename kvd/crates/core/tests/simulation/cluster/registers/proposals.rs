@@ -32,7 +32,8 @@ pub(in super::super) struct Proposal {
 #[derive(Clone)]
 pub(super) enum ProposalPurpose {
     Request(usize),
-    /// Synchronizes the replicas, and then continues the given synchronization, if any.
+    /// Brings the key's replicas to the same state, and then resumes the given rebalancing
+    /// synchronization, if any.
     Sync(Option<Box<(usize, SyncMessage)>>),
 }
 
@@ -55,9 +56,10 @@ struct RoundState {
     round: Round,
     promises: Promises,
     reuses_promises: bool,
-    /// The proposed state, and the result once it is decided.
+    /// The proposed register state, and the outcome to return once that state is decided.
     proposed: Option<(Register, Outcome)>,
-    /// The replicas to ask if one of the first fails.
+    /// The standby replicas, which are contacted only if one of the initially selected replicas
+    /// fails.
     standby: Vec<Uid>,
     /// The replicas to wait for even after a quorum has responded.
     awaited: BTreeSet<Uid>,
@@ -365,7 +367,7 @@ impl Sim {
         request.is_not_applied = !was_sent && request.change.attempt == change::Attempt::First;
     }
 
-    /// Times out a random replica of a proposal, or the whole proposal.
+    /// Simulates a timeout in a random proposal, either of one replica or of the whole proposal.
     pub(in super::super) fn time_out_proposal(&mut self) {
         let ids: Vec<u64> = self.proposals.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return };
