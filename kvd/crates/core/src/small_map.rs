@@ -1,11 +1,12 @@
-//! Maps and sets for a few entries, stored as sorted vectors. Each needs one small allocation,
-//! whereas a B-tree node always has space for eleven entries. This matters because most keys have
-//! one value and every request creates several of these collections.
+//! Maps and sets optimized for a small number of entries, stored as sorted vectors. Each collection
+//! needs one small allocation, whereas a B-tree node always reserves space for eleven entries. The
+//! saving matters because most keys have one value and every request creates several of these
+//! collections.
 
 use std::slice;
 use std::vec;
 
-/// A map for a few entries, ordered by key.
+/// An ordered map optimized for a small number of entries.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SmallMap<K, V>(Vec<(K, V)>);
 
@@ -146,7 +147,7 @@ impl<'a, K, V> IntoIterator for &'a SmallMap<K, V> {
     }
 }
 
-/// An ordered set for a few members.
+/// An ordered set optimized for a small number of members.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SmallSet<T>(Vec<T>);
 

@@ -22,7 +22,8 @@ impl Codec {
         }
     }
 
-    /// Decodes a codec byte. Returns the byte as the error if this build does not know it.
+    /// Decodes a codec byte. Returns the byte as the error if this build does not support the
+    /// codec.
     pub(super) fn from_byte(byte: u8) -> Result<Option<Self>, u8> {
         match byte {
             0 => Ok(None),

@@ -104,8 +104,9 @@ impl Rebuild {
         }
     }
 
-    /// Merges another node's copy, which is empty if it is corrupt too. `counts` is whether the
-    /// node is a replica of the config that is read and its copy counts toward read quorums.
+    /// Merges another node's copy into the rebuild. The copy is empty if that node's record is also
+    /// corrupt. `counts` indicates whether the copy counts toward the required number, which
+    /// requires that the node is a current read replica and is eligible for read quorums.
     pub fn add_copy(&mut self, from: Uid, copy: &Object, counts: bool) {
         if self.pending.remove(&from) {
             self.merged.merge(copy);
@@ -245,13 +246,14 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Event {
-        /// A write that reaches the replicas in this bit set.
+        /// A write that reaches only the replicas in the given bit set.
         Write(u8),
         Corrupt(usize),
-        /// A replica tries to rebuild its copy while the replicas in the bit set are unresponsive.
-        Heal(usize, u8),
-        /// A strict get that starts at this replica while the replicas in the bit set are
+        /// A rebuild attempt on the given replica, during which the replicas in the bit set are
         /// unresponsive.
+        Heal(usize, u8),
+        /// A strict get that queries the given replica first, during which the replicas in the bit
+        /// set are unresponsive.
         Get(usize, u8),
     }
 
@@ -341,8 +343,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
-        /// Every get with R + W > N returns every acknowledged write that still has a readable
-        /// copy.
+        /// Checks that a get with R + W > N returns every acknowledged write that still has a
+        /// readable copy.
         #[test]
         fn no_acknowledged_write_is_missed_under_random_corruption(
             n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(event(), 0..40)

@@ -1,11 +1,12 @@
-//! The hashes that two replicas compare to find their differences, at a cost proportional to the
-//! differences. They form Merkle trees as in Dynamo (SOSP '07, section 4.7), but each leaf is a
-//! sum, so that a write updates its leaf without reading the other records in it.
+//! Merkle trees for anti-entropy, which let two replicas find their differences at a cost
+//! proportional to the number of differences. The design follows Dynamo (SOSP '07, section 4.7),
+//! except that each leaf hash is a sum. A write can therefore update its leaf without reading the
+//! leaf's other records.
 //!
-//! The ring is divided into [`LEAVES`] equal spans. A leaf is the sum of the digests of its
-//! records, and each keyspace has its own leaves. The hash of a wider span is the sum of its
-//! leaves, each mixed with its index. The tree therefore needs no inner nodes: the hash of any span
-//! is computed in one pass over its leaves.
+//! The ring is divided into [`LEAVES`] equal spans, and each keyspace has its own leaves. A leaf is
+//! the sum of the digests of its records. The hash of a wider span is the sum of its leaves, each
+//! hashed together with its index. No inner nodes are stored, because the hash of any span can be
+//! computed in one pass over its leaves.
 
 use crate::version::object::{Metadata, Object, Outline};
 use crate::version::vector::{Clock, Dot};
@@ -20,13 +21,13 @@ pub const LEAF_BITS: u32 = 18;
 /// The number of leaves on the ring.
 pub const LEAVES: u32 = 1 << LEAF_BITS;
 
-/// The number of parts into which a differing span is split.
+/// The fan-out of the Merkle tree: the number of sub-spans into which a divergent span is split.
 pub const FAN_OUT: u32 = 32;
 
-/// The hash of one record for anti-entropy. Equal digests mean equal siblings, clock and metadata.
-/// Values are not hashed, because a dot permanently identifies one value and the scrubber verifies
-/// the stored bytes. A partial copy has a different digest from every complete copy, and a corrupt
-/// record counts as an empty partial copy, so anti-entropy finds both.
+/// The hash of one record, used for anti-entropy. Records with equal digests have equal siblings,
+/// clocks and metadata. Values are not hashed, because a dot permanently identifies one value and
+/// the scrubber verifies the stored bytes. A partial copy has a different digest from any complete
+/// copy, and a corrupt record is hashed as an empty partial copy, so anti-entropy detects both.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Digest(pub u128);
 
@@ -43,8 +44,8 @@ impl Digest {
         )
     }
 
-    /// Computes the digest from an outline, without needing the values. The result equals that for
-    /// the full object.
+    /// Computes a record's digest from its outline, without reading the values. The result equals
+    /// the digest of the full object.
     pub fn from_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Self {
         Self::from_parts(
             stored_key,
@@ -86,7 +87,7 @@ impl Digest {
     }
 }
 
-/// The aggregate of the records in one leaf.
+/// A Merkle tree leaf, which summarizes the records in one token range.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Leaf {
     /// The sum of the records' digests, modulo 2^128.
@@ -114,7 +115,7 @@ impl Leaf {
     }
 }
 
-/// A range of adjacent leaves.
+/// A contiguous range of Merkle tree leaves.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Span {
     /// The index of the first leaf.
@@ -129,8 +130,9 @@ impl Span {
         Self { first: (token.0 >> (128 - LEAF_BITS)) as u32, leaves: 1 }
     }
 
-    /// Returns the leaves of `partition` on a ring of `partitions` partitions, which must be a
-    /// power of two. If there are more partitions than leaves, several partitions share a leaf.
+    /// Returns the span of leaves that covers `partition`. `partitions` is the total number of
+    /// partitions and must be a power of two. If there are more partitions than leaves, several
+    /// partitions share a leaf.
     pub fn for_partition(partition: u32, partitions: u32) -> Self {
         let first = (u64::from(partition) * u64::from(LEAVES) / u64::from(partitions)) as u32;
         Self { first, leaves: (LEAVES / partitions).max(1) }
@@ -157,7 +159,8 @@ impl Span {
         self.leaves == 1
     }
 
-    /// Splits the span into [`FAN_OUT`] parts, or into single leaves if it has fewer.
+    /// Splits the span into [`FAN_OUT`] sub-spans, or into single leaves if it has fewer leaves
+    /// than that.
     pub fn split(self) -> impl Iterator<Item = Self> {
         let width = self.leaves.div_ceil(FAN_OUT).max(1);
         (self.first..self.end())
@@ -176,8 +179,8 @@ impl Span {
     }
 }
 
-/// Computes the hashes of `spans` from the non-empty leaves. Both must be in ascending order, and
-/// the spans must not overlap.
+/// Computes the hash of each span from the non-empty leaves. `spans` and `leaves` must both be in
+/// ascending order, and the spans must not overlap.
 pub fn span_hashes(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Vec<u128> {
     let mut sums = vec![0_u128; spans.len()];
     for (index, leaf) in leaves {
@@ -222,7 +225,7 @@ mod tests {
         Digest::from_object(key.as_bytes(), &Object::from_parts(clock, []))
     }
 
-    /// Builds leaves from records given as (leaf, key number, write).
+    /// Builds Merkle leaves from records given as `(leaf index, key number, write counter)`.
     fn leaves(records: &BTreeSet<(u32, u8, u64)>) -> BTreeMap<u32, Leaf> {
         let mut leaves: BTreeMap<u32, Leaf> = BTreeMap::new();
         for (leaf, key, write) in records {

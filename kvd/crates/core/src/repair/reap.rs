@@ -1,18 +1,18 @@
 //! Decides when a tombstone can be collected.
 //!
-//! A tombstone is never collected on a timer alone. It is collected once every primary replica of
-//! its key, in every active layout, stores that same tombstone and no member holds a hint for the
-//! key. At that point, no stored copy of the deleted value remains.
+//! A tombstone is never collected on the basis of its age alone. It is collected only when every
+//! primary replica of its key, in every active layout, stores the same tombstone and no member
+//! holds a hint for the key. At that point, no stored copy of the deleted value remains.
 //!
-//! An in-flight read repair, hint or transfer may still carry such a copy. All members must
-//! therefore confirm these conditions twice, with a grace period in between that is longer than any
-//! of those operations can take. During the grace period, the tombstone stays in place and
-//! supersedes whatever arrives. Time can thus only delay collection, and an unreachable member
-//! blocks it until that member returns.
+//! An in-flight read repair, hint or transfer may still carry the deleted value. All members must
+//! therefore confirm these conditions twice, separated by a grace period that is longer than any of
+//! those operations can take. During the grace period, the tombstone stays in place and supersedes
+//! any old value that arrives. Timing can therefore only delay collection, and an unreachable
+//! member blocks collection until it returns.
 //!
-//! If one replica collects a tombstone shortly before another does, anti-entropy may copy it back
-//! in between. Only the tombstone returns, never the value that it superseded, and it is collected
-//! in a later pass.
+//! If one replica collects a tombstone shortly before another does, anti-entropy may copy the
+//! tombstone back in between. This is harmless: the deleted value is not restored, and the
+//! tombstone is collected again in a later pass.
 //!
 //! In a keyspace with a maximum TTL, each replica removes expired records itself; see
 //! [`can_remove_expired`].
@@ -33,8 +33,8 @@ pub enum TombstoneStatus {
     HasTombstone,
     /// The member is not a replica of the key and holds no hint for it.
     NotReplica,
-    /// The member is a replica, but its copy is missing, different or unverifiable, or the member
-    /// does not count toward read quorums.
+    /// The member is a replica but cannot confirm the tombstone. Its copy is missing, different or
+    /// unverifiable, or the member does not count toward read quorums.
     MissingTombstone,
     /// The member holds a hint for the key.
     HasHint,
@@ -43,24 +43,24 @@ pub enum TombstoneStatus {
 /// The reason a tombstone cannot be collected yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CollectionBlocker {
-    /// This member did not respond.
+    /// The given member did not respond.
     NoResponse(Uid),
-    /// This replica does not store the tombstone.
+    /// The given replica does not store the tombstone.
     MissingTombstone(Uid),
-    /// This member holds a hint for the key.
+    /// The given member holds a hint for the key.
     HasHint(Uid),
 }
 
-/// Returns the replica that drives tombstone collection for a key. A single driver avoids duplicate
-/// queries, and choosing it by token spreads the work evenly. No failover is needed, because
-/// collection requires every replica to be up.
+/// Selects the replica that drives tombstone collection for a key. Using a single driver avoids
+/// duplicate queries, and selecting it by token spreads the work evenly. No failover is needed,
+/// because collection requires every replica to be up.
 pub fn collection_driver(primaries: &BTreeSet<Uid>, token: Token) -> Option<Uid> {
     let turn = token.0 as u64 % (primaries.len() as u64).max(1);
     primaries.iter().nth(turn as usize).copied()
 }
 
-/// Checks whether all `members` confirm that only this tombstone remains of a key. `primaries` are
-/// the key's replicas in every active layout.
+/// Checks whether a key's tombstone can be collected: every primary must store the tombstone, and
+/// no member may hold a hint for the key. `primaries` are the key's replicas in all active layouts.
 pub fn check_collectable(
     primaries: &BTreeSet<Uid>,
     members: &BTreeSet<Uid>,
@@ -90,22 +90,24 @@ pub fn max_clock_skew_ms(ttl_max_ms: u64) -> u64 {
     CLOCK_SKEW_MAX_MS.min(ttl_max_ms)
 }
 
-/// A replica's report on an expired key that one of the replicas wants to remove.
+/// A replica's response to a query about whether an expired key can be removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExpiryReport {
-    /// The [horizon](crate::version::object::Outline::horizon_ms) of the replica's record; 0 if it
-    /// has none.
+    /// The [horizon](crate::version::object::Outline::horizon_ms) of the replica's record; 0 if the
+    /// replica has no record of the key.
     pub horizon_ms: u64,
-    /// Whether the replica holds every write that it acknowledged.
+    /// Whether the replica counts toward read quorums, meaning that it has not lost any
+    /// acknowledged write.
     pub is_eligible: bool,
 }
 
-/// Returns whether a replica may remove its record of a key that has `replicas` replicas. The
-/// `reports`, its own included, must have been requested after `now_ms` and under one settled
-/// layout.
+/// Returns whether a replica may remove its expired record of a key. `replicas` is the key's number
+/// of replicas. `reports` must include the replica's own report, and all reports must have been
+/// requested after `now_ms` under the same settled layout.
 ///
-/// The record may be the only evidence that an older version was replaced, so that version must be
-/// expired everywhere and beyond the reach of a touch. The proof is in `docs/internals/expiry.md`.
+/// The record may be the only evidence that an older version was replaced. The older version must
+/// therefore have expired on every replica, and it must be impossible for a touch to extend it. The
+/// proof is in `docs/internals/expiry.md`.
 pub fn can_remove_expired(
     reports: &[ExpiryReport],
     replicas: usize,
@@ -118,33 +120,36 @@ pub fn can_remove_expired(
         && limit_ms.is_some_and(|limit_ms| reports.iter().all(|it| it.horizon_ms <= limit_ms))
 }
 
-/// Returns the latest horizon that [`can_remove_expired`] accepts. A replica that does not report
-/// may be the only one with a touch, which can extend a version's lifetime by one maximum TTL.
+/// Returns the latest horizon that [`can_remove_expired`] accepts. Unless all replicas have
+/// reported, the limit is one maximum TTL earlier, because a missing replica may hold a touch that
+/// extends a version by that much.
 pub fn horizon_limit_ms(ttl_max_ms: u64, now_ms: u64, all_report: bool) -> Option<u64> {
     removal_cutoff_ms(ttl_max_ms, now_ms)?.checked_sub(if all_report { 0 } else { ttl_max_ms })
 }
 
-/// Returns whether every version that was written before a record expired at `expires_at_ms` has
-/// passed its original expiry time. If a touch cannot extend a version, this is sufficient to
-/// remove the record.
+/// Returns whether a record that expired at `expires_at_ms` is old enough that all earlier versions
+/// of the key have passed their original expiry times. If no touch can have extended those
+/// versions, the record can then be removed.
 ///
-/// The result changes at the same eight moments per maximum TTL on all replicas. Otherwise
-/// anti-entropy would copy records back to the replicas that removed them first.
+/// The cutoff advances in steps of one eighth of the maximum TTL, so that all replicas reach it at
+/// about the same time. Otherwise, anti-entropy would copy records back to the replicas that
+/// removed them first.
 pub fn is_past_removal_cutoff(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     removal_cutoff_ms(ttl_max_ms, now_ms).is_some_and(|last_ms| expires_at_ms <= last_ms)
 }
 
-/// Returns whether a record that expired at `expires_at_ms` is collected like a tombstone, by
-/// agreement of all members. With a maximum TTL, that applies only to a record that is still stored
-/// well after [`is_past_removal_cutoff`] allowed its removal, such as one that has a tombstone or a
-/// counter reset in addition to its expired values.
+/// Returns whether a record that expired at `expires_at_ms` must be collected like a tombstone,
+/// with confirmation from all members. This is always the case in a keyspace without a maximum TTL.
+/// With a maximum TTL, it applies only to records that are still stored long after their removal
+/// cutoff (see [`is_past_removal_cutoff`]), such as records that also contain a tombstone or a
+/// counter reset.
 pub fn needs_agreement(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     ttl_max_ms == 0
         || is_past_removal_cutoff(expires_at_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)
 }
 
-/// Returns the latest expiry time of a record that a replica may remove on its own, or `None` if no
-/// record qualifies yet.
+/// Returns the cutoff time for local removal: a replica may remove records that expired at or
+/// before this time. Returns `None` if no record can qualify yet.
 pub fn removal_cutoff_ms(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
     let step = (ttl_max_ms / 8).max(1);
     let since = now_ms / step * step;
@@ -154,7 +159,8 @@ pub fn removal_cutoff_ms(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
 /// The approximate memory overhead of one tracked key, in bytes, excluding the key itself.
 const ENTRY_BYTES: usize = 96;
 
-/// The tombstones that all members have confirmed once and that are now in their grace period.
+/// Tracks the tombstones that are in their grace period, between the first and second confirmation
+/// by all members.
 #[derive(Debug)]
 pub struct GracePeriodTracker {
     bytes_max: usize,
@@ -167,13 +173,13 @@ pub struct GracePeriodTracker {
 struct PendingTombstone {
     digest: Digest,
     since_ms: u64,
-    /// The last scan that visited this tombstone.
+    /// The sequence number of the last scan that visited this tombstone.
     scan: u64,
 }
 
 impl GracePeriodTracker {
-    /// Creates an empty tracker that uses about `bytes_max` bytes at most. Tombstones that do not
-    /// fit are handled in a later scan.
+    /// Creates an empty tracker whose memory use is limited to about `bytes_max` bytes. At the
+    /// limit, additional tombstones are not tracked until a later scan finds free capacity.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: 0, scan: 0, pending: BTreeMap::new() }
     }
@@ -183,15 +189,15 @@ impl GracePeriodTracker {
         self.scan += 1;
     }
 
-    /// Returns whether the key is already tracked or there is capacity to track it. If not,
-    /// querying the members about it is pointless.
+    /// Returns whether the key is already tracked or there is capacity to track it. If this returns
+    /// `false`, the caller can skip querying the members about the key.
     pub fn can_track(&self, key: &Key) -> bool {
         self.pending.contains_key(key) || self.bytes + Self::entry_size(key) <= self.bytes_max
     }
 
-    /// Records that all members confirmed the tombstone with this digest at `now_ms`, on a
-    /// monotonic clock. Returns whether they also confirmed the same tombstone at least `after_ms`
-    /// earlier.
+    /// Records that all members confirmed the tombstone with the given digest at monotonic time
+    /// `now_ms`. Returns whether the grace period has elapsed, which means that the same tombstone
+    /// was also confirmed at least `after_ms` earlier.
     pub fn record_confirmation(
         &mut self,
         key: &Key,
@@ -214,16 +220,16 @@ impl GracePeriodTracker {
         false
     }
 
-    /// Stops tracking a key because its tombstone was collected or must be kept. Its grace period
-    /// restarts with the next confirmation.
+    /// Stops tracking a key, either because its tombstone was collected or because it must be kept.
+    /// The next confirmation starts a new grace period.
     pub fn remove(&mut self, key: &Key) {
         if self.pending.remove(key).is_some() {
             self.bytes -= Self::entry_size(key);
         }
     }
 
-    /// Ends a scan and stops tracking the keys that it did not visit, which are no longer
-    /// tombstones.
+    /// Ends a scan. Keys that the scan did not visit are no longer tombstones, so they are removed
+    /// from the tracker.
     pub fn end_scan(&mut self) {
         let missed = self.pending.iter().filter(|(_, pending)| pending.scan < self.scan);
         let missed: Vec<Key> = missed.map(|(key, _)| key.clone()).collect();
@@ -298,8 +304,8 @@ mod tests {
         assert_eq!(check(hint), Err(CollectionBlocker::HasHint(Uid(4))));
     }
 
-    /// Garage #39: a tombstone is collected during a partition transfer, while the old value is
-    /// still in flight to the new replica.
+    /// Guards against a race reported in Garage (#39), in which a tombstone is collected while the
+    /// old value is still being transferred to a new replica.
     #[test]
     fn collection_waits_for_the_primaries_of_every_active_layout() {
         let (old, new) = (uids(&[1, 2, 3]), uids(&[2, 3, 4]));

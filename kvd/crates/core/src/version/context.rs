@@ -1,7 +1,7 @@
-//! The causal context that a client passes from a get to its next put. It records which writes the
-//! client has seen, and proves that the cluster issued it. A forged context could erase data by
-//! claiming that values were seen and superseded, so each context is sealed with a secret that is
-//! generated with the cluster and never exposed.
+//! The causal context that a client passes from a get to its next put. The context records which
+//! writes the client has seen. A forged context could erase data by claiming to supersede values
+//! that the client never saw. Each context is therefore authenticated (sealed) with a secret that
+//! is generated when the cluster is created and is never exposed.
 //!
 //! The encoding is big-endian: version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock ·
 //! counter · seal u128. Only version 2 has a counter: stage u32 · sum u64 · n u8 · n × (actor u64,
@@ -24,7 +24,8 @@ const VERSION: u8 = 2;
 const HEAD_BYTES: usize = 1 + 16 + 16;
 const SEAL_BYTES: usize = 16;
 
-/// The longest context that is accepted, in bytes. Only older releases issue contexts of several KiB.
+/// The maximum accepted size of a causal context, in bytes. Only older releases issue contexts of
+/// several KiB.
 pub const CONTEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// Creates and verifies the causal contexts of one cluster.
@@ -38,14 +39,14 @@ pub struct ContextSealer {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
     /// The context is truncated, too long or modified.
-    #[error("the context is corrupt or was not issued by this cluster")]
+    #[error("the causal context is corrupt or was not issued by this cluster")]
     Invalid,
     /// The context belongs to a different cluster, keyspace or key.
     #[error("the context belongs to another {0}")]
     Mismatch(&'static str),
     /// The context was issued by a newer release of kvd.
     #[error(
-        "unsupported context version {0}: this build supports versions {VERSION_PLAIN} to \
+        "unsupported causal context version {0}: this build supports versions {VERSION_PLAIN} to \
          {VERSION}"
     )]
     UnknownVersion(u8),
@@ -57,12 +58,13 @@ impl ContextSealer {
         Self { cluster, secret }
     }
 
-    /// Returns a context that covers the writes to `key` in `clock`.
+    /// Encodes and seals a causal context for `key` that covers the writes in `clock`.
     pub fn seal(&self, key: &Key, clock: &Clock) -> Vec<u8> {
         self.seal_parts(key, clock, None)
     }
 
-    /// Returns the sealed form of `seen`, or empty bytes if it covers nothing.
+    /// Encodes and seals the causal context `seen` for `key`. Returns empty bytes if the context
+    /// covers no writes.
     pub fn seal_context(&self, key: &Key, seen: &CausalContext) -> Bytes {
         match seen.is_empty() {
             true => Bytes::new(),
@@ -87,12 +89,12 @@ impl ContextSealer {
         self.open_context(key, context).map(|seen| seen.clock)
     }
 
-    /// Verifies a context for `key` and returns its contents. Empty bytes are a valid context that
-    /// covers nothing.
+    /// Verifies and decodes a causal context for `key`. An empty byte string is a valid context
+    /// that covers no writes.
     ///
-    /// The timestamps in the context are not checked against the local clock. Only this cluster can
-    /// seal a context, so they are genuine, and a node whose clock is behind must not reject what
-    /// other nodes wrote.
+    /// The timestamps in the context are not checked against the local clock. They are known to be
+    /// genuine, because only this cluster can seal a context, and a node whose clock is behind must
+    /// not reject timestamps that other nodes generated.
     pub fn open_context(&self, key: &Key, context: &Bytes) -> Result<CausalContext, ContextError> {
         if context.is_empty() {
             return Ok(CausalContext::default());
@@ -160,8 +162,8 @@ fn get_counter(body: &mut Bytes) -> Result<CounterContext, DecodeError> {
     Ok(CounterContext { stage, sum, positions, older })
 }
 
-/// Hashes a key to bind a context to it. An unkeyed hash is sufficient, because it only has to
-/// distinguish keys.
+/// Hashes a key so that a context can be bound to it. An unkeyed hash is sufficient, because the
+/// hash only has to distinguish keys.
 fn key_hash(key: &Key) -> u128 {
     let mut hasher = SipHasher24::new();
     hasher.write(&key.keyspace().0.to_be_bytes());

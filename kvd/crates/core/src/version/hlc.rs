@@ -1,14 +1,14 @@
-//! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). Its counters advance
-//! with the wall clock but never repeat or decrease, whatever the wall clock does.
+//! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). Its counters follow
+//! the wall clock, but never repeat or decrease, even if the wall clock jumps.
 //!
-//! Correctness relies only on uniqueness and monotonicity. The embedded milliseconds are for
-//! display, such as the time a value was written or the age of a write that a replica lacks.
+//! Correctness relies only on uniqueness and monotonicity. The embedded milliseconds are used for
+//! display, for example to show when a value was written or how far a replica lags.
 
 use std::fmt;
 
-/// The maximum amount by which an observed counter may be ahead of the local clock and still
-/// advance it, in milliseconds. A larger offset means that some node's wall clock is or was wrong,
-/// and following it would spread the error to every node.
+/// The maximum clock drift, in milliseconds. A remote counter that is further ahead than this does
+/// not advance the local clock. Such an offset means that some node's wall clock is or was wrong,
+/// and adopting the counter would spread the error to every node.
 pub const DRIFT_MS_MAX: u64 = 10 * 60 * 1000;
 
 const COUNT_BITS: u32 = 16;
@@ -19,7 +19,7 @@ const COUNT_BITS: u32 = 16;
 pub struct Counter(pub u64);
 
 impl Counter {
-    /// Returns the first counter of millisecond `ms`.
+    /// Returns the lowest counter for the Unix time `ms`, in milliseconds.
     pub fn at_ms(ms: u64) -> Self {
         Self(ms << COUNT_BITS)
     }
@@ -41,18 +41,20 @@ impl fmt::Debug for Counter {
     }
 }
 
-/// A node's source of unique, increasing counters.
+/// A node's hybrid logical clock, which generates unique, increasing counters.
 ///
-/// The ceiling keeps counters unique across restarts. It is persisted before any counter up to it
-/// is used, and a restarted node resumes above it.
+/// A persisted upper bound, the ceiling, keeps counters unique across restarts. A counter is used
+/// only after a ceiling at or above it has been persisted, and a restarted node resumes above the
+/// ceiling.
 #[derive(Debug)]
 pub struct HybridClock {
     last: Counter,
     ceiling: Counter,
 }
 
-/// The distance between a newly generated counter and the next ceiling, in milliseconds. The
-/// ceiling is persisted once per this interval, together with a write that goes to disk anyway.
+/// How far a new ceiling is set ahead of the current counter, in milliseconds. The ceiling
+/// therefore has to be persisted only once per interval, as part of a write that goes to disk
+/// anyway.
 const CEILING_STEP_MS: u64 = 10_000;
 
 impl HybridClock {
@@ -61,12 +63,13 @@ impl HybridClock {
         Self { last: ceiling, ceiling }
     }
 
-    /// Generates a counter greater than every earlier one and than `seen`. Also returns a new
-    /// ceiling if one must be persisted together with the write that uses the counter.
+    /// Generates a counter that is greater than `seen` and than every counter generated before.
+    /// Also returns a new ceiling, if one must be persisted together with the write that uses the
+    /// counter.
     ///
-    /// `seen` is ignored if it is too far ahead. That affects only the time displayed for a write,
-    /// because writes supersede each other by context and a counter is compared only with those of
-    /// the same node.
+    /// `seen` is ignored if it is too far in the future. This affects only the timestamp displayed
+    /// for the write, because writes supersede each other by causal context, and counters are
+    /// compared only with other counters from the same node.
     pub fn next_counter(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
         let followed = !seen.is_too_far_ahead(now_ms.max(self.last.ms()));
         let floor = if followed { self.last.max(seen) } else { self.last }.0 + 1;

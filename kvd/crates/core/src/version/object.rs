@@ -1,11 +1,12 @@
-//! The stored object of one key: its siblings, and a clock of all the writes that they reflect.
+//! The stored object for one key: its siblings, and a clock that covers every write that the object
+//! has seen.
 //!
-//! A put removes the siblings that its context covers, adds one dot, and merges the context into
-//! the clock. Replicas never append values; they merge whole objects. A merge keeps a sibling if
-//! the other side also has it or has not seen its dot. This is the causal context rule of optimized
-//! OR-sets (Almeida et al., "Scalable and Accurate Causality Tracking for Eventually Consistent
-//! Stores", 2014). On every replica, a value is therefore live exactly as long as no put's context
-//! covers its dot.
+//! A put removes the siblings that its causal context covers, adds one dot, and merges the context
+//! into the clock. Replicas never append values; they merge whole objects. A merge keeps a sibling
+//! if the other object also has it or has not seen its dot. This is the causal context rule of
+//! optimized OR-sets (Almeida et al., "Scalable and Accurate Causality Tracking for Eventually
+//! Consistent Stores", 2014). As a result, a value stays live on every replica until the context of
+//! some put covers its dot.
 
 mod add;
 mod causal_context;
@@ -44,18 +45,19 @@ use crate::value::Value;
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 
-/// The maximum number of live values that a client write may leave on one key. A put that would
-/// exceed it is rejected, which happens only if clients never send contexts. Merges and repairs are
-/// never rejected.
+/// The maximum number of live siblings that a key may have after a client write. A put that would
+/// exceed the limit is rejected, which happens only if clients never send causal contexts. Merges
+/// and repairs are never rejected.
 pub const SIBLINGS_MAX: usize = 128;
 
-/// The maximum size of an object after a client put, summed over all siblings at their uncompressed
-/// length. A put that would exceed it is rejected. Merges and repairs are never rejected, and
-/// [`proto_base::MESSAGE_BYTES_MAX`] is large enough for the merge of a maximum-size object from
-/// every replica.
+/// The maximum size of an object after a client put, in bytes, counting all siblings at their
+/// uncompressed length. A put that would exceed the limit is rejected. Merges and repairs are never
+/// rejected, and [`proto_base::MESSAGE_BYTES_MAX`] is large enough for the merge of a maximum-size
+/// object from every replica.
 ///
-/// The uncompressed length counts because a get returns all values decompressed in one message. A
-/// key whose values did not fit could not be read, and so its conflict could not be resolved.
+/// The limit applies to the uncompressed length because a get returns all values decompressed in
+/// one message. If the values did not fit in a message, the key could not be read and its conflict
+/// could never be resolved.
 pub const OBJECT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// One replica's copy of a key: its siblings, clock and metadata.
@@ -70,8 +72,8 @@ pub struct Object {
     is_partial: bool,
 }
 
-/// The actor under which this replica coordinates writes to a key. It is never copied from a peer
-/// and is invalid in any other incarnation.
+/// The actor that this replica uses when it coordinates writes to a key. The actor is never copied
+/// from a peer, and is valid only in the incarnation that created it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalActor {
     /// The incarnation in which the actor was created.
@@ -85,13 +87,14 @@ pub struct LocalActor {
 pub struct Record {
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// The request ID of the write, which its retries share.
+    /// The request ID of the write. All retries of the write use the same ID.
     pub request: RequestId,
-    /// The CRC-32 of the key followed by the value. The coordinator computes it before compression.
+    /// The CRC-32 of the concatenated key and value. The coordinator computes the checksum before
+    /// compressing the value.
     pub checksum: u32,
     /// The write's timestamp in a last-write-wins keyspace; otherwise `None`.
     pub rank: Option<Rank>,
-    /// The expiry time that the value was written with, in Unix milliseconds. A touch overrides it.
+    /// The value's original expiry time, in Unix milliseconds. A later touch overrides this time.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -111,7 +114,7 @@ impl Object {
         &self.history
     }
 
-    /// Returns the object with this request history.
+    /// Returns the object with its request history replaced by `history`.
     pub fn with_history(mut self, history: Bytes) -> Self {
         self.history = history;
         self
@@ -122,7 +125,8 @@ impl Object {
         &self.metadata
     }
 
-    /// Returns the object with this metadata, which must come from a copy with the same siblings.
+    /// Returns the object with its metadata replaced by `metadata`, which must come from a copy
+    /// with the same siblings.
     pub fn with_metadata(mut self, metadata: Metadata) -> Self {
         self.metadata = metadata;
         self
@@ -134,10 +138,10 @@ impl Object {
         Self { is_partial: true, ..Self::default() }
     }
 
-    /// Returns whether this copy replaces a corrupt one. It may lack writes that the corrupt copy
-    /// held, so it does not count toward read quorums. Like [`Object::local_actor`], the flag is
-    /// local to the replica and is neither propagated nor cleared by a merge. See
-    /// [`crate::repair::heal`].
+    /// Returns whether this is a partial copy, meaning that it replaced a corrupt copy and has not
+    /// been rebuilt. A partial copy may lack writes that the corrupt copy held, so it does not
+    /// count toward read quorums. Like [`Object::local_actor`], the flag is local to the replica
+    /// and is neither propagated nor cleared by a merge. See [`crate::repair::heal`].
     pub fn is_partial(&self) -> bool {
         self.is_partial
     }
@@ -148,7 +152,7 @@ impl Object {
         self
     }
 
-    /// Returns the clock of the writes that this object reflects.
+    /// Returns the version vector that covers every write this object has seen.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -163,7 +167,8 @@ impl Object {
         self.local_actor
     }
 
-    /// Returns the object with this local actor. The local actor is never sent to other nodes.
+    /// Returns the object with its local actor replaced by `local_actor`. The local actor is never
+    /// sent to other nodes.
     pub fn with_local_actor(mut self, local_actor: Option<LocalActor>) -> Self {
         self.local_actor = local_actor;
         self

@@ -5,13 +5,14 @@ use crate::small_map::{SmallMap, SmallSet};
 use crate::version::hlc::Counter;
 use std::fmt;
 
-/// The identity under which a node versions its writes to one key. It is 64 random bits, generated
-/// by one incarnation of one node, and is used only while that node has continuously held its copy
-/// of the key.
+/// The identity under which a node versions its writes to one key. An actor is a random 64-bit ID
+/// that belongs to one incarnation of one node. It stays in use only as long as the node has
+/// continuously held its copy of the key.
 ///
 /// The scope is this narrow because a coordinator may claim to have seen all of an actor's earlier
-/// writes only while it still holds them. An actor that outlived its copy would cover writes that
-/// other replicas still hold, and destroy them (basho/riak_kv#679).
+/// writes only while it still holds them. If an actor outlived its copy, its next write would
+/// supersede, and thereby destroy, earlier writes that other replicas still hold
+/// (basho/riak_kv#679).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -36,12 +37,12 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// A dotted version vector: all of each actor's writes up to a counter, plus individual dots beyond
-/// it.
+/// A dotted version vector. For each actor, it covers all writes up to some counter, plus
+/// individual dots above that counter.
 ///
-/// An individual dot records that a writer saw its own write, but not the writes that other clients
-/// sent through the same coordinator just before. Without these dots, two consecutive puts would
-/// silently supersede another client's value.
+/// An individual dot records that a client has seen its own write, but not the earlier writes that
+/// other clients sent through the same coordinator. Without individual dots, a client's second put
+/// could silently supersede another client's value.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Clock {
     upto: SmallMap<Actor, Counter>,
@@ -103,9 +104,9 @@ impl Clock {
         upto.chain(self.dots.iter().map(|dot| dot.counter)).max().unwrap_or_default()
     }
 
-    /// Extends the clock to cover all of `dot.actor`'s writes up to `dot`. Only the actor's own
-    /// node may do this, because only it knows that it holds, or saw superseded, every earlier
-    /// write.
+    /// Extends the clock to cover all writes by `dot.actor` up to and including `dot`. Only the
+    /// node that owns the actor may call this, because only that node can know that it has seen
+    /// every earlier write.
     pub fn advance(&mut self, dot: Dot) {
         let upto = self.upto.or_default(dot.actor);
         *upto = dot.counter.max(*upto);

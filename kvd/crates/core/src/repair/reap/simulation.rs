@@ -1,5 +1,6 @@
-//! Simulates histories of one key on three replicas that lose and delay messages. No version that a
-//! removed record covered may ever be live again, on any replica or in any hint.
+//! Simulates the history of one key on three replicas with message loss and delay. Checks that
+//! removing an expired record never resurrects a version that the record superseded, on any replica
+//! or in any hint.
 
 use super::{ExpiryReport, can_remove_expired};
 use crate::id::{Incarnation, RequestId};
@@ -19,21 +20,21 @@ const TICK_MS: u64 = TTL_MAX_MS / 8;
 const STEPS: usize = 32;
 const SEEDS: u64 = 5_000;
 
-/// A condition of the protocol that a run omits.
+/// A safety condition of the protocol that a simulation run deliberately omits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(clippy::enum_variant_names, reason = "each variant names the condition that is left out")]
 enum Flaw {
-    /// A replica decides based only on its own record.
+    /// A replica decides to remove a record without consulting the other replicas.
     NoMajorityOfReports,
-    /// A majority of reports allows removal as early as reports from all replicas do.
+    /// A replica with reports from only a majority skips the additional waiting period.
     NoLongerWait,
-    /// A horizon omits the touches of replaced versions.
+    /// The horizon ignores touches of versions that have been replaced.
     NoTouchedUntil,
-    /// A horizon ignores tombstones.
+    /// The horizon ignores tombstones.
     NoTombstones,
     /// A replica that lost data counts toward the majority.
     NoVotes,
-    /// A touch reads one replica.
+    /// A touch reads only one replica instead of a majority.
     NoMajorityForTouch,
     /// A touch does not repair the replicas that it read.
     NoDurableRead,
@@ -53,7 +54,7 @@ struct Cluster {
     /// The two replicas that cannot reach each other.
     cut: [usize; 2],
     hints: Vec<Object>,
-    /// A touch that has read the replicas and is not applied yet, and its coordinator.
+    /// A touch that has finished its read phase but is not applied yet, as `(coordinator, intent)`.
     pending_touch: Option<(usize, WriteIntent)>,
     /// A clock that covers all removed records.
     removed: Clock,
@@ -209,8 +210,8 @@ impl Cluster {
         self.coordinate(at, &WriteIntent { context, record, ..intent });
     }
 
-    /// Returns the replicas that respond to `at`. A slow coordinator may be missing from its own
-    /// read.
+    /// Returns a random subset of the replicas, representing those that respond to coordinator
+    /// `at`. The coordinator itself may be missing, which models a slow local read.
     fn responders(&mut self, at: usize) -> Vec<usize> {
         (0..REPLICAS).filter(|it| self.can_reach(at, *it) && self.rng.random_bool(0.8)).collect()
     }
@@ -245,8 +246,8 @@ impl Cluster {
         }
     }
 
-    /// Wipes one replica at a time. It counts toward quorums again once it has caught up with all
-    /// others.
+    /// Wipes replica `at` if all replicas are healthy, or recovers it if it was wiped. A recovered
+    /// replica synchronizes with all other replicas and then counts toward quorums again.
     fn wipe_or_recover(&mut self, at: usize) {
         if self.eligible == [true; REPLICAS] {
             (self.copies[at], self.eligible[at]) = (Object::default(), false);
@@ -303,9 +304,9 @@ fn no_version_outlives_a_removed_record_that_covered_it() {
     assert!(runs_with_removals > SEEDS / 2, "{runs_with_removals}");
 }
 
-/// Performs one tick of a history that tries to exploit `flaw`. All replicas start with a value
-/// that expires at tick 8. Replica 2 extends it, and replica 0 removes its record as early as it
-/// may.
+/// Runs one tick of a scripted history that tries to exploit `flaw`. All replicas start with a
+/// value that expires at tick 8. Replica 2 extends the value's TTL, and replica 0 removes its
+/// record as early as the protocol allows.
 fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
     use Flaw::*;
     let touch_reads: &[usize] = match (flaw, tick) {

@@ -1,7 +1,8 @@
-//! Applies an increment at its coordinator, once per request.
+//! Applies counter increments at the coordinator and deduplicates their retries.
 //!
-//! Until the cluster uses object metadata, a counter is one numeric sibling per actor, and its
-//! value is their sum. The first increment after that adopts those siblings into a typed counter.
+//! Until the cluster supports object metadata, a counter is stored as one numeric sibling per
+//! actor, and its value is the sum of the siblings. Once object metadata is enabled, the next
+//! increment converts (adopts) the siblings into a typed counter.
 
 use super::counter::ExpiryWindow;
 use super::metadata::{NO_EXPIRY, Touch};
@@ -16,8 +17,8 @@ use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The number of increments that a node tracks for deduplication, across all keys. A retry of an
-/// older one may count twice.
+/// The maximum number of increments that a node tracks for deduplication, across all keys. A retry
+/// of an increment that has been evicted may be applied twice.
 const TRACKED_MAX: usize = 65_536;
 
 /// The length of the longest 64-bit integer in decimal, including its sign.
@@ -30,21 +31,22 @@ enum IncrementSlot {
     Sibling(Actor),
 }
 
-/// The increments that a node has recently coordinated or received, used to deduplicate retries. A
-/// shard stores only its last request ID, which on a busy counter has been replaced by the time a
-/// client retries.
+/// A cache of the increments that a node has recently coordinated or received, used to deduplicate
+/// retries. The counter's own state is not sufficient, because each shard stores only its last
+/// request ID. On a busy counter, that ID is overwritten before the client retries.
 #[derive(Default, Debug)]
 pub struct RecentIncrements {
-    /// The version that each increment created. The key is not needed, because an actor belongs to
-    /// one key.
+    /// The version that each increment created. The entries do not include the object's key,
+    /// because each actor is used for only one key.
     versions: BTreeMap<(IncrementSlot, RequestId), Counter>,
-    /// The keys of `versions`, oldest first.
+    /// The map keys of `versions` in insertion order, used to evict the oldest entries.
     order: VecDeque<(IncrementSlot, RequestId)>,
 }
 
 impl RecentIncrements {
-    /// Applies an increment to the coordinator's copy, `local`, unless that copy already includes
-    /// it. `checksum` computes the checksum of a numeric sibling.
+    /// Applies an increment to the coordinator's copy, `local`, unless the copy already includes
+    /// the increment. `checksum` is used to compute the checksum if the result is stored as a
+    /// numeric sibling.
     pub fn coordinate(
         &mut self,
         local: Option<Object>,
@@ -91,7 +93,7 @@ impl RecentIncrements {
         }
     }
 
-    /// Returns the dot of this request, if `copy` already includes it.
+    /// Returns the dot of an earlier attempt of this request, if `copy` already includes one.
     fn earlier_attempt(&self, (request, delta): (RequestId, i64), copy: &Object) -> Option<Dot> {
         let made = |holder, request| self.versions.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
@@ -108,17 +110,17 @@ impl RecentIncrements {
     }
 }
 
-/// Returns the ID that a shard stores for an increment. A request that reuses an ID with a
-/// different amount counts as a new request.
+/// Derives the request ID that a shard stores for an increment. The ID depends on `delta`, so a
+/// request that reuses an ID with a different amount is treated as a new request.
 fn shard_request_id(request: RequestId, delta: i64) -> RequestId {
     // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
     const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     RequestId(request.0 ^ (delta as u128).wrapping_mul(SPREAD))
 }
 
-/// Returns the request ID for a sibling that sums several increments. Equal values with the same
-/// request ID are returned as one value. If two replicas used the same ID, a retry that made their
-/// siblings equal would therefore hide one of them.
+/// Derives an actor-specific request ID for a sibling that accumulates several increments. Siblings
+/// with equal values and request IDs are treated as duplicates and returned once. Without distinct
+/// IDs, a retry that made two replicas' siblings equal would therefore hide one of them.
 fn sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }
@@ -147,7 +149,7 @@ impl Object {
         Ok(AppliedWrite { object: self, dot, ceiling })
     }
 
-    /// Makes the live siblings, which must be numeric, part of the counter.
+    /// Adopts the live siblings into the typed counter. All of the siblings must be numeric.
     fn adopt_siblings(&mut self, now_ms: u64) {
         let adopted =
             self.live(now_ms).into_iter().map(|(dot, it)| (dot, self.expires_at_ms(dot, it)));
@@ -192,7 +194,8 @@ impl Object {
         Self::coordinate(Some(self), &WriteIntent::new(Some(context), record), dot_source)
     }
 
-    /// Returns the numeric sibling that this replica wrote last in this incarnation.
+    /// Returns the dot and value of the last numeric sibling that this replica wrote in the given
+    /// incarnation.
     fn own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
         let LocalActor { actor, .. } =
             self.local_actor().filter(|mine| mine.incarnation == incarnation)?;
@@ -201,8 +204,8 @@ impl Object {
         Some((dot, parse_integer(record)?))
     }
 
-    /// Returns the sum of the counter and all other values, or 0 if the key has none. Fails if a
-    /// value or the sum is not a 64-bit integer.
+    /// Returns the key's numeric value: the sum of its counter and all live siblings, or 0 if there
+    /// are none. Fails if a sibling or the sum is not a 64-bit integer.
     pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRejection> {
         i64::try_from(self.wide_sum(now_ms)?).map_err(|_| WriteRejection::NotANumber)
     }

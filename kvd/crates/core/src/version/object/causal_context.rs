@@ -1,9 +1,10 @@
-//! The contents of a causal context, and how a write applies it to an object and its counter.
+//! The contents of a causal context, and the rules by which a write applies a context to an object
+//! and its counter.
 //!
-//! A context may always cover less than its holder saw, because the worst result is an extra
-//! sibling. It must never cover a live value that its holder did not see. Contexts use this freedom
-//! to stay small: they omit old entries that cover only superseded writes, and the coordinator of
-//! the next write recovers those from the replicas.
+//! It is always safe for a context to cover fewer writes than the client saw, because the worst
+//! result is an extra sibling. A context must never cover a live value that the client did not see.
+//! To keep contexts small, old entries that cover only superseded writes are omitted. The
+//! coordinator of the next write recovers the omitted entries by reading the replicas.
 
 use super::counter::{ExpiryWindow, ShardPosition};
 use super::view::{CounterParts, SiblingPart};
@@ -16,36 +17,41 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 
-/// The maximum number of clock entries in a context, unless more are needed to cover its values.
+/// The maximum number of clock entries in a causal context. The limit is exceeded only if more
+/// entries are needed to cover the returned values.
 pub const CONTEXT_ENTRIES_MAX: usize = 16;
 
-/// The maximum number of counter parts that a context lists individually.
+/// The maximum number of counter parts (shards and adopted siblings) that a causal context lists
+/// individually.
 pub const CONTEXT_PARTS_MAX: usize = 10;
 
 /// The decoded contents of a causal context: the writes that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CausalContext {
-    /// The writes that were seen.
+    /// The clock that covers the writes that the client has seen.
     pub clock: Clock,
-    /// The increments that were seen, if the key was a counter.
+    /// The increments that the client has seen, if the key is a counter.
     pub counter: Option<CounterContext>,
 }
 
 /// The increments of a counter that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CounterContext {
-    /// The retirement stage of the copy that was read.
+    /// The actor retirement stage of the copy that the client read.
     pub stage: u32,
-    /// The low 64 bits of the sum. A context also serves as an ETag, and a partial reset changes the sum
-    /// without changing any position.
+    /// The low 64 bits of the counter's value. The value is included because the context also
+    /// serves as an ETag, and a partial reset changes the value without changing any shard
+    /// position.
     pub sum: u64,
     /// The positions of the most recently updated shards.
     pub positions: Vec<(Actor, ShardPosition)>,
-    /// A fingerprint of all older parts, if there are too many to list.
+    /// A fingerprint of the counter's older parts, if there are too many parts to list
+    /// individually.
     pub older: Option<OlderParts>,
 }
 
-/// A fingerprint of all parts of a counter up to a version.
+/// A fingerprint of the counter parts that are too old to be listed individually in a causal
+/// context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OlderParts {
     /// The newest version among the older parts.
@@ -57,10 +63,11 @@ pub struct OlderParts {
 /// Selects which values the context of a read covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ContextScope {
-    /// Covers the values that are visible at this time. A value that has expired in this copy is
-    /// not covered, because a touch may have extended it in another.
+    /// Covers the values that are visible at the given time. A value that has expired in this copy
+    /// is not covered, because a touch may have extended it on another replica.
     VisibleAt(u64),
-    /// Covers expired values too, for a write that replaces whatever the key holds.
+    /// Covers all values, including expired ones. Used by writes that replace the entire contents
+    /// of the key.
     Everything,
 }
 
@@ -76,8 +83,9 @@ impl CausalContext {
         self.clock.is_empty() && self.counter.is_none()
     }
 
-    /// Returns whether the context may omit superseded writes. The coordinator then reads the
-    /// replicas first, so that its write also supersedes those writes on a stale replica.
+    /// Returns whether the context may have been truncated to omit superseded writes. For such a
+    /// context, the coordinator reads the replicas before writing, so that the new write also
+    /// supersedes the omitted writes on stale replicas.
     pub fn is_abridged(&self) -> bool {
         self.counter.is_some() || self.clock.len() >= CONTEXT_ENTRIES_MAX
     }
@@ -104,9 +112,9 @@ impl Object {
         seen
     }
 
-    /// Returns the context for the response to the put or delete `dot`, whose own context was
-    /// `before`. It covers that write and everything that is already superseded, but no concurrent
-    /// value.
+    /// Returns the causal context to send to the client after the put or delete identified by
+    /// `dot`. `before` is the context that the client sent with the write. The result covers the
+    /// write and everything already superseded, but no concurrent value.
     pub fn context_after(&self, dot: Dot, before: &Clock) -> CausalContext {
         if self.ranked_write().is_some() {
             return Clock::from_dots([dot]).into();
@@ -118,8 +126,9 @@ impl Object {
         self.clock_without(&concurrent, Some(dot), before).into()
     }
 
-    /// Returns a clock that covers every value except `hidden`, the write `own`, and as many
-    /// superseded writes as fit. `earlier` is a clock that covers none of `hidden`.
+    /// Builds a clock that excludes the dots in `hidden`. The clock covers all other values, the
+    /// write `own`, and as many superseded writes as fit within the size limit. `earlier` is an
+    /// additional clock whose individual dots are included; it must not cover any dot in `hidden`.
     fn clock_without(&self, hidden: &BTreeSet<Dot>, own: Option<Dot>, earlier: &Clock) -> Clock {
         if hidden.is_empty() && self.clock.len() <= CONTEXT_ENTRIES_MAX {
             return self.clock.clone();
@@ -137,7 +146,7 @@ impl Object {
         abridge(Clock::from_parts(upto.collect(), dots.collect()), &needed)
     }
 
-    /// Returns a context that covers these parts of the counter and nothing else.
+    /// Returns a causal context that covers exactly the given counter parts.
     pub(super) fn counter_context(&self, parts: &CounterParts) -> CausalContext {
         let mut dots: Vec<Dot> = parts.dots().collect();
         dots.sort_by_key(|dot| Reverse(dot.counter));
@@ -158,8 +167,8 @@ impl Object {
         CausalContext { clock, counter: Some(counter) }
     }
 
-    /// Returns the parts of all windows, including those that ended before the current one was
-    /// opened.
+    /// Returns the counter's parts from all expiry windows, including windows that ended before the
+    /// current one opened.
     fn all_parts(&self) -> CounterParts {
         let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let siblings = counter.adopted.iter().map(|&dot| SiblingPart {
@@ -184,8 +193,8 @@ impl Object {
         OlderParts { through, hash: hasher.finish() }
     }
 
-    /// Removes everything that the context of a put or delete covers. `None` covers everything in
-    /// this copy.
+    /// Removes the siblings and counter increments covered by `seen`, the causal context of a put
+    /// or delete. If `seen` is `None`, everything in this copy is removed.
     pub(super) fn supersede(
         &mut self,
         seen: Option<&CausalContext>,
@@ -246,7 +255,8 @@ impl Object {
     }
 }
 
-/// Keeps the entries that cover a `needed` dot, and the newest others up to [`CONTEXT_ENTRIES_MAX`].
+/// Truncates a clock to [`CONTEXT_ENTRIES_MAX`] entries, dropping the oldest first. Entries that
+/// cover a dot in `needed` are always kept.
 fn abridge(clock: Clock, needed: &BTreeSet<Dot>) -> Clock {
     if clock.len() <= CONTEXT_ENTRIES_MAX {
         return clock;

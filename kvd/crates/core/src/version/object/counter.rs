@@ -1,60 +1,64 @@
-//! A PN-counter with observed reset and an expiry window.
+//! A PN-counter with observed-reset semantics and an expiry window.
 //!
-//! Each actor owns one shard and is the only writer of its running total, as in Cassandra 2.1. A reset
-//! does not remove a shard, because a concurrent increment would then restore the whole total (the
-//! anomaly of Riak's embedded counters). It records the position that the client observed, and only the
-//! increments after that position count. Every field merges by maximum, so the merge is a lattice join
-//! and never depends on the time.
+//! Each actor owns one shard and is the only writer of that shard's running total, as in Cassandra
+//! 2.1. A reset does not remove a shard, because a concurrent increment would then restore the
+//! whole total (the anomaly of Riak's embedded counters). Instead, a reset records the shard
+//! position that the client observed, and only later increments count. Every field is merged by
+//! taking the maximum, so the merge is a lattice join and never depends on the current time.
 //!
-//! Expiry is derived when the counter is read. `opened_ms` is the start of the newest window. A shard
-//! whose window ended by then no longer counts. All other windows overlap at that instant, so they form
-//! one counter, which expires when the last of them ends.
+//! Expiry is evaluated when the counter is read. `opened_ms` is the start time of the newest
+//! window. A shard whose window ended before that time no longer counts. All other windows overlap
+//! at that instant, so they form a single counter, which expires when the last of them ends.
 
 use crate::id::RequestId;
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Dot};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state of a counter.
+/// The replicated state of a PN-counter: one shard per actor, plus any adopted siblings.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct PnCounter {
-    /// When the newest window was opened, in Unix milliseconds.
+    /// The start time of the newest expiry window, in Unix milliseconds.
     pub(super) opened_ms: u64,
     pub(super) shards: BTreeMap<Actor, Shard>,
-    /// Numeric siblings that count toward the sum. They stay siblings, so that a write that saw one as an
-    /// ordinary value still replaces it.
+    /// The numeric siblings that were adopted into the counter and count toward its sum. They
+    /// remain siblings, so a client that read one as an ordinary value can still overwrite it.
     pub(super) adopted: BTreeSet<Dot>,
-    /// The retirement stage at which shards were last folded.
+    /// The actor retirement stage at which old shards were last folded (compacted) into a single
+    /// shard.
     pub(super) folded_stage: u32,
-    /// The version of the newest adopted sibling that was folded.
+    /// The version of the newest adopted sibling that has been folded into a shard.
     pub(super) folded_siblings: Counter,
 }
 
-/// A point in one shard's history.
+/// A position in a counter shard's history: the version of an increment and the running total after
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct ShardPosition {
-    /// The counter in the increment's dot.
+    /// The version of the increment, which is the counter in its dot.
     pub version: Counter,
     /// The shard's running total up to and including that increment.
     pub total: i128,
 }
 
-/// An expiry window.
+/// The lifetime of a counter with a TTL, from the increment that creates it until it expires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct ExpiryWindow {
     pub(super) expires_at_ms: u64,
-    /// Identifies the window, so that a touch also applies to shards that joined it concurrently.
+    /// The start time of the window, in Unix milliseconds. It also identifies the window, so that a
+    /// touch applies even to shards that joined the window concurrently.
     pub(super) opened_ms: u64,
 }
 
-/// The increments of a shard after `from`, and the window that they belong to.
+/// A range of a shard's increments, starting after position `from`, and the expiry window that they
+/// belong to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct ShardSpan {
     pub(super) from: ShardPosition,
     pub(super) window: ExpiryWindow,
 }
 
-/// The latest state written by a shard's owner.
+/// The latest state of a counter shard, as written by the actor that owns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct ShardHead {
     pub(super) latest: ShardPosition,
@@ -62,13 +66,14 @@ pub(super) struct ShardHead {
     pub(super) request: RequestId,
 }
 
-/// The last touch of a shard. It keeps its own span, because an owner that missed the touch starts
-/// a new span when the old expiry passes.
+/// The most recent touch (TTL update) of a counter shard. The touch stores its own span, because a
+/// shard owner that missed the touch starts a new span when the original expiry time passes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ShardTouch {
     pub(super) stamp: u64,
     pub(super) span: ShardSpan,
-    /// The shard's version at the time of the touch. A reset of that version cancels the span.
+    /// The shard's version at the time of the touch. A reset that covers this version also cancels
+    /// the touch's span.
     pub(super) version: Counter,
 }
 
@@ -76,12 +81,12 @@ pub(super) struct ShardTouch {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Shard {
     pub(super) head: ShardHead,
-    /// Increments up to this position were deleted or overwritten.
+    /// The position of the last reset. Increments up to this position were deleted or overwritten.
     pub(super) reset: ShardPosition,
     pub(super) touch: Option<ShardTouch>,
 }
 
-/// The increments of one shard that belong to the current window.
+/// One shard's contribution to the counter's current expiry window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ShardPart {
     pub(super) actor: Actor,
@@ -100,7 +105,8 @@ impl ShardPart {
 }
 
 impl Shard {
-    /// Returns the newest version that the shard refers to.
+    /// Returns the newest version in the shard, considering both its latest increment and its reset
+    /// position.
     pub(super) fn version(&self) -> Counter {
         self.head.latest.version.max(self.reset.version)
     }
@@ -120,7 +126,8 @@ impl PnCounter {
         }
     }
 
-    /// Returns the shards that count toward the current window, whether or not it has expired.
+    /// Returns each shard's contribution to the current expiry window, even if the window has
+    /// expired.
     pub(super) fn parts(&self) -> Vec<ShardPart> {
         let touches = self.touches_by_window();
         let part = |(&actor, shard): (&Actor, &Shard)| {
@@ -146,7 +153,8 @@ impl PnCounter {
         shards.map(|(&actor, it)| ShardPart { actor, latest: it.head.latest, span: it.head.span })
     }
 
-    /// Returns the last touch of each window, with its stamp.
+    /// Returns the stamp and updated expiry of the last touch of each window, keyed by the window's
+    /// start time.
     fn touches_by_window(&self) -> BTreeMap<u64, (u64, ExpiryWindow)> {
         let mut touches = BTreeMap::new();
         for ShardTouch { stamp, span, .. } in self.shards.values().filter_map(|shard| shard.touch) {
@@ -157,17 +165,19 @@ impl PnCounter {
         touches
     }
 
-    /// Starts a window. The shards of all windows that have ended by now stop counting.
+    /// Starts a new expiry window. Shards whose windows have ended by `now_ms` no longer count
+    /// toward the sum.
     pub(super) fn open_window(&mut self, now_ms: u64) {
         self.opened_ms = now_ms.max(self.opened_ms.saturating_add(1));
     }
 
-    /// Moves an expiry past the start of the newest window, which a faster clock may have opened.
+    /// Clamps an expiry time so that it falls after the start of the newest window. The window may
+    /// start in the future if a node with a faster clock opened it.
     pub(super) fn clamp_expiry(&self, expires_at_ms: u64) -> u64 {
         expires_at_ms.max(self.opened_ms.saturating_add(1))
     }
 
-    /// Adds to the shard of `dot.actor`, which must be the caller's own actor.
+    /// Adds `delta` to the shard of `dot.actor`, which must be the caller's own actor.
     pub(super) fn add(&mut self, dot: Dot, delta: i64, request: RequestId, window: ExpiryWindow) {
         let part = self.parts().into_iter().find(|part| part.actor == dot.actor);
         let head = &mut self.shards.entry(dot.actor).or_default().head;
@@ -188,7 +198,7 @@ impl PnCounter {
         self.shards.values().filter_map(|shard| Some(shard.touch?.stamp)).max()
     }
 
-    /// Sets a new expiry time for these parts.
+    /// Sets a new expiry time for the given shard parts.
     pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, expires_at_ms: u64) {
         // The records overwritten below may be the only evidence that an earlier window was shortened.
         let earlier = self.touches_by_window();

@@ -30,15 +30,15 @@ use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-/// The newest version, which adds metadata.
+/// The latest encoding version, which adds object metadata.
 const VERSION: u8 = 5;
-/// The version with a request history.
+/// The encoding version that adds the request history.
 const VERSION_HISTORY: u8 = 4;
-/// The version with ranks and expiry times.
+/// The encoding version that adds ranks and expiry times.
 const VERSION_RANK_EXPIRY: u8 = 3;
-/// The version with compressed values.
+/// The encoding version that adds compressed values.
 const VERSION_COMPRESSED: u8 = 2;
-/// The first version, without any optional fields.
+/// The first encoding version, which has no optional fields.
 const VERSION_PLAIN: u8 = 1;
 pub(super) const DOT_BYTES: usize = 16;
 pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
@@ -50,7 +50,7 @@ const TOMBSTONE: u32 = u32::MAX;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The encoding is truncated.
-    #[error("encoding is truncated")]
+    #[error("the encoded data is truncated")]
     Truncated,
     /// The version is unknown, because a newer release wrote the object or the bytes are corrupt.
     #[error(
@@ -59,7 +59,7 @@ pub enum DecodeError {
     )]
     UnknownVersion(u8),
     /// Extra bytes follow the encoding.
-    #[error("unexpected {0} trailing bytes")]
+    #[error("{0} unexpected trailing bytes after the encoded data")]
     Trailing(usize),
     /// The encoding violates an invariant of objects.
     #[error("{0}")]
@@ -73,7 +73,7 @@ impl From<TryGetError> for DecodeError {
 }
 
 impl Object {
-    /// Returns the length of [`Object::encode`], in bytes.
+    /// Returns the length of the object's encoding, in bytes. See [`Object::encode`].
     pub fn encoded_len(&self) -> usize {
         let value = |value: &Value| match value {
             Value::Plain(bytes) => bytes.len(),
@@ -95,8 +95,8 @@ impl Object {
             + self.values().map(value).sum::<usize>()
     }
 
-    /// Returns the approximate encoded length with all values uncompressed, which is the size
-    /// needed to return them to a client.
+    /// Returns the approximate encoded length of the object with all values uncompressed. This is
+    /// the message size needed to return the values to a client.
     pub fn uncompressed_len(&self) -> usize {
         self.len_without_values() + self.values().map(Value::length).sum::<usize>()
     }
@@ -130,7 +130,7 @@ impl Object {
         out
     }
 
-    /// Appends [`Object::encode`] to `out`.
+    /// Appends the object's encoding to `out`. See [`Object::encode`].
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         let version = self.version();
         out.put_u8(version);
@@ -149,7 +149,8 @@ impl Object {
         out.put_slice(&self.metadata.encode());
     }
 
-    /// Decodes the output of [`Object::encode`]. The values share the memory of `bytes`.
+    /// Decodes an object produced by [`Object::encode`]. The values are zero-copy slices of
+    /// `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let version = match bytes.try_get_u8().map_err(|_| DecodeError::Truncated)? {
             version @ VERSION_PLAIN..=VERSION => version,
@@ -215,7 +216,7 @@ pub(crate) fn put_clock(out: &mut Vec<u8>, clock: &Clock) {
     clock.dots().iter().for_each(|dot| put_dot(out, *dot));
 }
 
-/// Reads a clock written by [`put_clock`].
+/// Decodes a clock written by [`encode_clock`].
 pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
     let mut upto = SmallMap::new();
     for _ in 0..get_count(bytes, DOT_BYTES)? {
@@ -284,7 +285,7 @@ pub(super) fn put_rank_and_expiry(
     expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
 }
 
-/// Reads the fields written by [`put_rank_and_expiry`].
+/// Decodes the fields written by [`encode_rank_and_expiry`].
 pub(super) fn get_rank_and_expiry(
     bytes: &mut Bytes,
 ) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
@@ -352,8 +353,9 @@ fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, D
     }))
 }
 
-/// Reads a count of items that take at least `item` bytes each. Fails if the remaining input is too
-/// short, so that a corrupt count cannot cause a large allocation.
+/// Decodes the length of a list whose items take at least `item` bytes each. Fails if the remaining
+/// input is too short for that many items, so that a corrupt length cannot cause a large
+/// allocation.
 pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
     let count = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)? as usize;
     match count.checked_mul(item) {

@@ -1,11 +1,12 @@
-//! Objects in last-write-wins keyspaces. Each holds only the write with the highest rank.
+//! Objects in last-write-wins keyspaces. Each object holds only the write with the highest rank
+//! (timestamp).
 //!
-//! Every write has a rank, and a merge keeps the greater one, regardless of the order in which
-//! writes arrive. An acknowledged write must not lose to one that was acknowledged before it began,
-//! however wrong the clocks are. Its rank therefore starts as the time on the node that received
-//! the request. If any of the W acknowledging replicas holds a higher rank, the write is repeated
-//! once with a rank above that. One repetition is enough, because any write that W replicas
-//! acknowledged earlier is on one of those replicas.
+//! A merge keeps the write with the greater rank, regardless of arrival order. An acknowledged
+//! write must never lose to a write that was acknowledged before it began, even if the clocks are
+//! skewed. A write's rank starts as the current time on the node that received the request. If any
+//! of the W acknowledging replicas holds a higher rank, the write is repeated once with a rank
+//! above the highest one reported. One repetition is enough, because every write that W replicas
+//! acknowledged earlier is stored on at least one of the acknowledging replicas.
 
 use super::{AppliedWrite, Object, Record};
 use crate::version::hlc::Counter;
@@ -16,7 +17,8 @@ use crate::version::vector::{Clock, Dot};
 pub struct Rank(pub u64);
 
 impl Rank {
-    /// Returns the rank for a write at `now_ms` that must be greater than `above`.
+    /// Returns the rank for a write made at `now_ms`. If `above` is given, the rank is raised as
+    /// necessary to exceed it.
     pub fn now(now_ms: u64, above: Option<Self>) -> Self {
         let next = above.map_or(0, |above| above.0.saturating_add(1));
         Self(Counter::at_ms(now_ms).0.max(next))
@@ -30,8 +32,8 @@ impl Object {
         Some((record.rank?, *dot))
     }
 
-    /// Keeps the higher-ranked of the two objects and returns whether that is `other`. Returns
-    /// `None` if neither is ranked.
+    /// Merges two last-write-wins objects by keeping the one with the higher rank. Returns whether
+    /// `other` won, or `None` if neither object has a rank.
     pub(super) fn merge_ranked(&mut self, other: &Self) -> Option<bool> {
         let (ours, theirs) = (self.ranked_write(), other.ranked_write());
         ours.or(theirs)?;
@@ -43,7 +45,7 @@ impl Object {
         Some(is_newer)
     }
 
-    /// Applies a write with this rank and dot, unless this copy holds a newer one.
+    /// Applies a write with the given rank and dot, unless this copy already holds a newer write.
     pub(super) fn apply_ranked(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
         if self.ranked_write() < Some((rank, dot)) {
             self.clock = Clock::from_dots([dot]);
@@ -54,7 +56,8 @@ impl Object {
 }
 
 impl AppliedWrite {
-    /// Returns the rank of the coordinator's stored write if it is newer than this write.
+    /// Returns the rank of the write that the coordinator already stores, if that write is newer
+    /// than this one.
     pub fn outranked_by(&self) -> Option<Rank> {
         self.object.ranked_write().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
     }
@@ -71,8 +74,8 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// Each node's clock offset, in milliseconds. The first set is small enough for clocks to
-    /// collide, and the second is large.
+    /// Two sets of per-node clock offsets, in milliseconds. The offsets in the first set are small
+    /// enough to cause timestamp collisions, and those in the second set are large.
     const CLOCK_OFFSETS_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
     const W: usize = 2;
 
@@ -81,7 +84,7 @@ mod tests {
         Record { value, request: RequestId(request), checksum: 0, rank, expires_at_ms: None }
     }
 
-    /// A put, with the steps at which it started and was acknowledged.
+    /// A simulated put, including the simulation steps at which it started and was acknowledged.
     struct Put {
         coordinator: usize,
         rank: Rank,
@@ -199,7 +202,7 @@ mod tests {
         }
     }
 
-    /// Generates last-write-wins objects, and some without a rank.
+    /// Generates arbitrary single-write objects, most of which have a last-write-wins rank.
     fn any_object() -> impl Strategy<Value = Object> {
         (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
             let dot = Dot { actor: Actor(actor), counter: Counter(counter) };

@@ -11,24 +11,25 @@ use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 
-/// The expiry of a value without a TTL.
+/// The sentinel expiry time for a value that has no TTL.
 pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
-/// Touches, the counter and the state of actor retirement. Most objects have none of these.
+/// An object's mergeable metadata: its touches, its counter and its actor retirement state. Most
+/// objects have no metadata.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Metadata(Option<Box<MetadataFields>>);
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct MetadataFields {
-    /// The last touch of each sibling that has been touched.
+    /// The most recent touch of each sibling. Siblings that were never touched have no entry.
     pub(super) touches: BTreeMap<Dot, Touch>,
     pub(super) touched_until_ms: u64,
     pub(super) counter: Option<PnCounter>,
     pub(super) retirement: Retirement,
 }
 
-/// An expiry time that overrides the one a sibling was written with. The touch with the highest
-/// stamp wins.
+/// A touch (TTL update), which overrides a sibling's original expiry time. Of several touches, the
+/// one with the highest stamp wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Touch {
     pub(super) stamp: u64,
@@ -40,19 +41,22 @@ pub(super) struct Touch {
 pub(super) struct Retirement {
     /// The number of completed retirements.
     pub(super) generation: u32,
-    /// The ID of the mark that was completed last.
+    /// The mark ID of the most recently completed retirement.
     pub(super) completed: u64,
-    /// The entries that the current retirement will remove; empty if none is in progress.
+    /// The clock entries that the current retirement will remove; empty if no retirement is in
+    /// progress.
     pub(super) marked: Clock,
 }
 
 impl Retirement {
-    /// Returns a stage number that increases with each mark and each completion.
+    /// Returns the retirement stage, a number that increases whenever a retirement is marked or
+    /// completed.
     pub(super) fn stage(&self) -> u32 {
         self.generation.saturating_mul(2).saturating_add(u32::from(!self.marked.is_empty()))
     }
 
-    /// Returns the ID of the current mark, or `None` if no retirement is in progress.
+    /// Returns a hash that identifies the set of entries marked for retirement, or `None` if no
+    /// retirement is in progress.
     pub(super) fn mark_id(&self) -> Option<u64> {
         if self.marked.is_empty() {
             return None;
@@ -76,8 +80,8 @@ impl Metadata {
         self.0.is_none()
     }
 
-    /// Returns the latest expiry time that a touch has set on any version of the key, in Unix
-    /// milliseconds, or 0 if the key was never touched. It is kept after the version is replaced,
+    /// Returns the latest expiry time that any touch has set on the key, in Unix milliseconds, or 0
+    /// if the key was never touched. The time is retained after the touched version is replaced,
     /// because a stale replica may still hold that version.
     pub fn touched_until_ms(&self) -> u64 {
         self.fields().map_or(0, |fields| fields.touched_until_ms)
@@ -97,8 +101,8 @@ impl Metadata {
         self.0.as_deref()
     }
 
-    /// Returns the fields for modification, creating them if necessary. The caller must leave at
-    /// least one field set, so that equal metadata has one representation.
+    /// Returns a mutable reference to the metadata fields, allocating them if necessary. The caller
+    /// must set at least one field, so that empty metadata has only one representation.
     pub(super) fn fields_mut(&mut self) -> &mut MetadataFields {
         self.0.get_or_insert_default()
     }
@@ -119,13 +123,14 @@ impl Metadata {
         self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
     }
 
-    /// Returns a sibling's effective expiry time, given the expiry time that it was written with.
+    /// Returns a sibling's effective expiry time: the time set by its last touch, or else its
+    /// original expiry time `written`.
     pub(super) fn expires_at_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
         let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
         touch.map_or(written.unwrap_or(NO_EXPIRY), |touch| touch.expires_at_ms)
     }
 
-    /// Returns the time at which the last shard of the current window expires.
+    /// Returns the latest expiry time among the counter shards in the current window.
     pub(super) fn shards_expire_at_ms(&self) -> Option<u64> {
         self.counter()?.parts().iter().map(|part| part.span.window.expires_at_ms).max()
     }

@@ -1,6 +1,6 @@
-//! Outlines: objects without their values. Values are stored separately, and most writes do not
-//! need to load them, because a write that supersedes all values only needs to know which ones
-//! exist.
+//! Outlines, which are objects without their values. Values are stored separately from the outline.
+//! Most writes do not need to load the values, because a write that supersedes them only needs to
+//! know which ones exist.
 
 use super::encoding::{self, DecodeError};
 use super::metadata::NO_EXPIRY;
@@ -52,7 +52,7 @@ impl Outline {
         Self { clock: object.clock.clone(), siblings: siblings.collect(), metadata }
     }
 
-    /// Returns the clock of the writes that the object reflects.
+    /// Returns the version vector that covers every write the object has seen.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -89,9 +89,10 @@ impl Outline {
             .filter(|expires_at_ms| *expires_at_ms != NO_EXPIRY)
     }
 
-    /// Returns an upper bound on the time of every write that the object reflects, and on every
-    /// expiry that a touch set on the key. Returns `u64::MAX` if there is no bound: a tombstone or
-    /// a counter reset has no expiry and may be much newer than the other siblings.
+    /// Returns the record's horizon: an upper bound on the timestamp of every write that the object
+    /// has seen, and on every expiry time that a touch has set. Returns `u64::MAX` if no bound is
+    /// known. That is the case for a tombstone or a counter reset, which has no expiry time and may
+    /// be much newer than the other siblings.
     pub fn horizon_ms(&self) -> u64 {
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
         // A concurrent touch may have shortened the window to before the shard's last increment.
@@ -110,9 +111,10 @@ impl Outline {
         Some((sibling.rank?, *dot))
     }
 
-    /// Returns an object without values that gives the same result as the full object when passed
-    /// to [`Object::coordinate`]. Returns `None` if the full object is needed, for example because
-    /// a value survives the write. All values survive a retry of a write that was already applied.
+    /// Returns a stand-in object without values that can be passed to [`Object::coordinate`] in
+    /// place of the full object. Returns `None` if the full object is needed, for example because
+    /// an existing value would survive the write. This is always the case for a retry of a write
+    /// that was already applied.
     pub fn base_for_write(&self, intent: &WriteIntent) -> Option<Object> {
         if intent.action != WriteAction::Write
             || intent.read.is_some()
@@ -135,9 +137,9 @@ impl Outline {
         Some(self.to_object(tombstones))
     }
 
-    /// Returns an object without values that gives the same result as the full object when `other`
-    /// is merged into it. Returns `None` if the full object is needed, for example because a value
-    /// survives the merge.
+    /// Returns a stand-in object without values into which `other` can be merged in place of the
+    /// full object. Returns `None` if the full object is needed, for example because an existing
+    /// value would survive the merge.
     pub fn base_for_merge(&self, other: &Object) -> Option<Object> {
         if self.metadata.has_counter() {
             return None;
@@ -156,8 +158,9 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
-    /// Returns an object without values as the base for a write of this rank. Returns `None` if the
-    /// stored value may survive, because it is not older or belongs to the same request.
+    /// Returns a stand-in object without values for a last-write-wins write with the given rank.
+    /// Returns `None` if the stored value may survive the write, because its rank is at least as
+    /// high or it has the same request ID.
     fn base_for_ranked_write(&self, rank: Option<Rank>, request: RequestId) -> Option<Object> {
         let survives = |it: &Sibling| it.has_value && (it.rank >= rank || it.request == request);
         if self.siblings.values().any(survives) {
@@ -167,8 +170,8 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
-    /// Rebuilds the full object with the values in `other`. Returns `None` if `other` lacks any of
-    /// them.
+    /// Rebuilds the full object, taking the values from `other`. Returns `None` if `other` lacks
+    /// any of the values.
     pub fn with_values_of(&self, other: &Object) -> Option<Object> {
         let siblings = self.siblings.iter().map(|(dot, it)| {
             let stored =
@@ -185,8 +188,9 @@ impl Outline {
         self.siblings == other.siblings
     }
 
-    /// Returns the result of [`Object::merge`] for a copy with this outline and `local_actor`.
-    /// Returns `None` if the merge adds or removes a sibling.
+    /// Merges two outlines as [`Object::merge`] would merge the full objects, and returns the
+    /// resulting outline and local actor. Returns `None` if the merge would add or remove a
+    /// sibling.
     pub fn merge(
         &self,
         local_actor: Option<LocalActor>,
@@ -211,9 +215,10 @@ impl Outline {
         Object::from_parts(self.clock.clone(), siblings).with_metadata(self.metadata.clone())
     }
 
-    /// Appends the encoded outline: clock as in an object · n u32 · n × (dot, request u128,
-    /// checksum u32, flags, rank and expiry as in an object, with flag 1 set if there is a value) ·
-    /// the metadata, if any.
+    /// Appends the outline's encoding to `out`. The encoding consists of the clock, a u32 sibling
+    /// count, the siblings, and the metadata if there is any. Each sibling has a dot, a request ID
+    /// (u128), a checksum (u32), and the same flags, rank and expiry fields as in an object. Flag 1
+    /// is set if the sibling has a value.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         encoding::put_clock(out, &self.clock);
         out.put_u32(self.siblings.len() as u32);

@@ -1,22 +1,23 @@
-//! Actor retirement: removes old entries from a key's clock and folds old shards of its counter
-//! into one.
+//! Actor retirement, which removes old entries from a key's clock and folds (compacts) the old
+//! shards of its counter into one shard.
 //!
-//! An entry may be removed only when no copy that it protects against can still arrive. Retirement
-//! takes two steps, both performed by one replica and spread by ordinary merges:
+//! A clock entry may be removed only when no stale copy with a value that the entry supersedes can
+//! still arrive. Retirement takes two steps. One replica performs both, and ordinary merges
+//! propagate the results:
 //!
-//! 1. **Mark.** The replica lists the entries to remove, but removes nothing yet. A copy that has
-//!    the mark has merged the marking copy, so it no longer holds any value that those entries
-//!    supersede.
-//! 2. **Complete.** All members confirm twice, as for a tombstone, that every replica has the mark
-//!    and the same marked counter parts, and that no hint remains. The replica then removes the
-//!    entries and writes the sum of the marked parts to a new shard.
+//! 1. **Mark.** The replica lists the entries to remove, but removes nothing yet. Any copy that has
+//!    the mark has been merged with the marking replica's copy, so it no longer holds any value
+//!    that the marked entries supersede.
+//! 2. **Complete.** As in tombstone collection, all members confirm twice that every replica has
+//!    the mark and the same marked counter parts, and that no hint remains. The replica then
+//!    removes the entries and writes the sum of the marked parts to a new shard.
 //!
-//! When a marked copy is merged with a completed one, it first removes the entries on its own list.
-//! The entries therefore do not reappear, and the key stays writable throughout.
+//! When a marked copy is merged with a completed copy, it first removes its own marked entries. The
+//! entries therefore do not reappear, and the key stays writable throughout.
 //!
-//! The marked parts must not change between the confirmation and the fold. An owner whose actor is
-//! marked therefore switches to a new actor, and a marked copy resets either all of the parts,
-//! including the future shard, or none of them.
+//! The marked counter parts must not change between the confirmation and the fold. A replica whose
+//! actor is marked therefore switches to a new actor. A reset of a marked copy must cover either
+//! all of the marked parts, including the future shard, or none of them.
 
 use super::counter::{ShardHead, ShardPart, ShardPosition, ShardSpan};
 use super::metadata::Retirement;
@@ -29,24 +30,27 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 
-/// Retirement starts when a clock or a counter has more entries than this.
+/// The number of clock entries or counter parts above which actor retirement starts.
 pub const RETIREMENT_THRESHOLD: usize = 12;
 
-/// The number of newest entries that are kept, because their actors are probably still in use.
+/// The number of most recent entries that are exempt from retirement, because their actors are
+/// probably still in use.
 const ENTRIES_KEPT: usize = 4;
 
-/// The only version of a shard that results from a fold.
+/// The fixed version assigned to a shard that is created by folding other shards.
 pub(super) const FOLD_VERSION: Counter = Counter(1);
 
 impl Object {
-    /// Returns whether the key has enough entries to start a retirement, or one is in progress.
+    /// Returns whether the key has enough entries to start actor retirement, or a retirement is
+    /// already in progress.
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
         let is_large = self.clock.len().max(parts) > RETIREMENT_THRESHOLD;
         (is_large || self.marked().is_some()) && self.ranked_write().is_none() && !self.is_partial
     }
 
-    /// Marks the old entries. Returns false if there are none, or if a retirement is in progress.
+    /// Marks the object's old clock entries and counter parts for retirement. Returns `false` if
+    /// there is nothing to mark or a retirement is already in progress.
     pub fn mark_for_retirement(&mut self) -> bool {
         if !self.needs_retirement() || self.marked().is_some() {
             return false;
@@ -60,8 +64,8 @@ impl Object {
         true
     }
 
-    /// Returns the digest that all replicas must agree on before the retirement in progress is
-    /// completed.
+    /// Returns a digest of the pending retirement, or `None` if there is none. All replicas must
+    /// report the same digest before the retirement can be completed.
     pub fn retirement_digest(&self) -> Option<u128> {
         let id = self.metadata.retirement()?.mark_id().filter(|_| !self.is_partial)?;
         let mut hasher = SipHasher13::new();
@@ -75,8 +79,8 @@ impl Object {
         Some(hasher.finish128().as_u128())
     }
 
-    /// Completes the retirement that all members have confirmed with `digest`. Returns false if this copy
-    /// has changed since.
+    /// Completes the pending retirement, which all members have confirmed with `digest`. Returns
+    /// `false` if this copy has changed since the confirmation.
     pub fn complete_retirement(&mut self, digest: u128) -> bool {
         if self.retirement_digest() != Some(digest) {
             return false;
@@ -94,9 +98,9 @@ impl Object {
         true
     }
 
-    /// Returns the clock entries and counter parts to mark. An entry that covers an ordinary
-    /// sibling is kept, because the sibling may be superseded on one replica and still live on
-    /// another when the retirement completes.
+    /// Returns the clock entries and counter parts that can be retired. An entry that covers an
+    /// ordinary sibling is excluded, because the sibling may be superseded on one replica and still
+    /// live on another when the retirement completes.
     fn retirable(&self) -> Clock {
         let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
         let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
@@ -132,7 +136,7 @@ impl Object {
         self.metadata.retirement().map_or(0, Retirement::stage)
     }
 
-    /// Returns the parts of the current window that the retirement in progress will fold.
+    /// Returns the counter parts in the current window that are marked for retirement.
     pub(super) fn marked_parts(&self) -> CounterParts {
         let Some(marked) = self.marked() else { return CounterParts::default() };
         let mut parts = self.parts();
@@ -141,7 +145,8 @@ impl Object {
         parts
     }
 
-    /// Returns the shard that the marked parts will become.
+    /// Returns the shard into which the marked counter parts will be folded when the retirement
+    /// completes.
     pub(super) fn pending_fold(&self) -> Option<ShardPart> {
         let actor = Actor(self.metadata.retirement()?.mark_id()?);
         let parts = self.marked_parts();
@@ -153,8 +158,9 @@ impl Object {
         })
     }
 
-    /// Extends a reset of the marked parts to the shard that they will become. `before` holds the
-    /// marked parts from before the reset.
+    /// Propagates a reset of the marked counter parts to the shard into which they will be folded.
+    /// `before` holds the marked parts as they were before the reset. Fails if the reset covers
+    /// only some of the marked parts.
     pub(super) fn reset_fold(&mut self, before: &CounterParts) -> Result<(), WriteRejection> {
         let after = self.marked_parts();
         match self.metadata.retirement().and_then(Retirement::mark_id) {
@@ -168,7 +174,7 @@ impl Object {
         }
     }
 
-    /// Returns whether `other` shows that this copy's retirement was completed.
+    /// Returns whether `other` has already completed the retirement that is pending in this copy.
     pub(super) fn is_retired_by(&self, other: &Self) -> bool {
         let theirs = other.metadata.retirement().map(|retirement| retirement.completed);
         theirs.is_some() && theirs == self.metadata.retirement().and_then(Retirement::mark_id)

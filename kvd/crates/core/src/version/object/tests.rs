@@ -8,8 +8,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Builds a write. Depending on the request ID, the value is uncompressed or uses one of the two
-/// codecs, and some values expire.
+/// Builds a write intent. The request ID determines whether and how the value is compressed, and
+/// whether the value expires.
 fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> WriteIntent {
     let value = value.map(|v| {
         let bytes = Bytes::copy_from_slice(v.as_bytes());
@@ -25,7 +25,7 @@ fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> WriteIn
     WriteIntent::new(context, Record { value, request, checksum: 7, rank, expires_at_ms })
 }
 
-/// A standalone replica with its copy, incarnation and clock.
+/// A standalone test replica, with its own copy of the key, incarnation and clock.
 #[derive(Default)]
 pub(super) struct Replica {
     copy: Option<Object>,
@@ -269,7 +269,7 @@ enum Op {
     Send { from: usize, to: usize },
     /// The node crashes but keeps its disk.
     Crash { at: usize },
-    /// The node loses its copy, as through bit rot or a wiped disk.
+    /// The node loses its copy, for example through disk corruption or a wipe.
     Lose { at: usize },
 }
 
@@ -291,7 +291,7 @@ struct History {
     replicas: Vec<Replica>,
     models: Vec<Model>,
     clients: Vec<(Clock, BTreeSet<Dot>)>,
-    /// Every write's dot, with the dots its context covered.
+    /// The dot of every write, mapped to the dots that the write's context covered.
     writes: BTreeMap<Dot, BTreeSet<Dot>>,
     lost_a_copy: bool,
 }
@@ -390,7 +390,8 @@ impl History {
         }
     }
 
-    /// Merges all replicas and asserts that exactly the writes that no put's context covers remain.
+    /// Merges all replicas and asserts that a write survives if and only if no later write's
+    /// context covers it.
     fn converge_and_check(&mut self) {
         let (mut all, mut model) = (Object::default(), Model::default());
         for at in 0..self.replicas.len() {
@@ -422,7 +423,7 @@ proptest! {
     }
 }
 
-/// Generates three copies of one key from the replicas of one random history.
+/// Generates three copies of one key, taken from the replicas of the same random history.
 pub(super) fn related_objects() -> impl Strategy<Value = (Object, Object, Object)> {
     prop::collection::vec(op(), 1..30).prop_map(|ops| {
         let mut history = History::new(3);

@@ -1,5 +1,5 @@
-//! The touch operation, which sets a new expiry time on an existing version. It creates no dot, so
-//! any write that supersedes the version also supersedes the touch.
+//! The touch operation, which sets a new expiry time on an existing version. A touch does not
+//! create a dot, so any write that supersedes the version also supersedes the touch.
 
 use super::metadata::{NO_EXPIRY, Touch};
 use super::{AppliedWrite, Object, WriteRejection};
@@ -7,7 +7,8 @@ use crate::version::hlc::Counter;
 use crate::version::vector::Dot;
 
 impl Object {
-    /// Sets the expiry of the only value that is visible at `now_ms`.
+    /// Sets the expiry time of the key's value. Fails unless exactly one value is visible at
+    /// `now_ms`.
     pub(super) fn touch(
         mut self,
         expires_at_ms: Option<u64>,
@@ -37,8 +38,8 @@ impl Object {
         fields.touched_until_ms = fields.touched_until_ms.max(touch.expires_at_ms);
     }
 
-    /// Returns a stamp greater than that of every touch in this copy, so that a later touch wins
-    /// even if its coordinator's clock is behind.
+    /// Generates a touch stamp that is greater than every existing stamp in this copy. A later
+    /// touch therefore wins even if its coordinator's clock is behind.
     pub(super) fn next_stamp(&self, now_ms: u64) -> u64 {
         let siblings = self.metadata.fields().into_iter().flat_map(|it| it.touches.values());
         let shards = self.metadata.counter().and_then(|counter| counter.last_stamp());

@@ -1,4 +1,4 @@
-//! The values that a client sees in an object at a given time.
+//! Computes the client-visible values of an object at a given time.
 
 use super::counter::{ExpiryWindow, ShardPart};
 use super::metadata::NO_EXPIRY;
@@ -9,12 +9,13 @@ use crate::version::vector::{Clock, Dot};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One value as a client sees it.
+/// A value as it is returned to a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VisibleValue {
-    /// The write that produced the value; for a counter, the newest increment.
+    /// The dot of the write that produced the value. For a counter, this is the dot of the newest
+    /// increment.
     pub dot: Dot,
-    /// The value, with its current expiry.
+    /// The value's record, with the expiry time updated to reflect any touch.
     pub record: Record,
     /// Whether the value is the sum of a counter.
     pub is_counter: bool,
@@ -22,7 +23,8 @@ pub struct VisibleValue {
     pub context: CausalContext,
 }
 
-/// The shards and adopted siblings that count toward the current window of a counter.
+/// The parts of a counter's current expiry window: the shards and adopted siblings that contribute
+/// to its sum.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct CounterParts {
     pub(super) shards: Vec<ShardPart>,
@@ -47,7 +49,7 @@ impl CounterParts {
         self.shards.iter().map(ShardPart::amount).chain(siblings).fold(0, i128::wrapping_add)
     }
 
-    /// Returns the window that ends last, which determines the expiry of the whole counter.
+    /// Returns the expiry window that ends last, which determines when the whole counter expires.
     pub(super) fn window(&self) -> Option<ExpiryWindow> {
         let siblings = self.siblings.iter().map(|part| part.window);
         self.shards.iter().map(|part| part.span.window).chain(siblings).max()
@@ -91,7 +93,7 @@ impl Object {
         plain.chain(counter).collect()
     }
 
-    /// Returns the number of [visible](Self::visible) values.
+    /// Returns the number of [visible](Self::visible_values) values.
     pub fn value_count(&self, now_ms: u64) -> usize {
         self.live_groups(now_ms).len() + usize::from(self.live_parts(now_ms).is_some())
     }
@@ -101,17 +103,18 @@ impl Object {
         self.live_siblings(now_ms).next().is_some() || self.live_parts(now_ms).is_some()
     }
 
-    /// Returns the live values that are not part of a counter, as they were written. A put that was
-    /// retried through another coordinator leaves two siblings but is listed once. Storage keeps
-    /// both, because dropping one would break the merge laws: a replica that had seen only the
-    /// other would bring it back.
+    /// Returns the live siblings that are not part of a counter, without applying touches. A put
+    /// that was retried through another coordinator leaves two siblings, but only one is returned.
+    /// Both stay in storage, because dropping one would break convergence: a replica that had seen
+    /// only the dropped sibling would reintroduce it.
     pub fn live(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));
         self.live_siblings(now_ms).filter(is_first).collect()
     }
 
-    /// Returns a clock that covers the sibling `dot` and other attempts of the same request.
+    /// Returns a clock that covers the sibling `dot` and any duplicates created by retries of the
+    /// same request.
     pub fn context_of(&self, dot: Dot) -> Clock {
         let Some(shown) = self.siblings.get(&dot) else {
             return Clock::new();
@@ -147,8 +150,9 @@ impl Object {
         expired.map(|(dot, _)| *dot).collect()
     }
 
-    /// Returns the live siblings, grouped by the value that clients see. All empty values form one
-    /// group, so that a set member that was added concurrently is not a conflict.
+    /// Returns the live siblings, grouped so that each group is one client-visible value. All empty
+    /// values form a single group, so that concurrently adding the same set member does not appear
+    /// as a conflict.
     fn live_groups(&self, now_ms: u64) -> Vec<Vec<(Dot, &Record)>> {
         if self.siblings.len() == 1 {
             return self.live_siblings(now_ms).map(|only| vec![only]).collect();
@@ -164,7 +168,7 @@ impl Object {
         groups
     }
 
-    /// Returns the parts of the counter's current window, whether or not it has expired.
+    /// Returns the counter's parts in the current expiry window, even if the window has expired.
     pub(super) fn parts(&self) -> CounterParts {
         let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let opened_ms = counter.opened_ms;
@@ -177,7 +181,7 @@ impl Object {
         CounterParts { shards: counter.parts(), siblings: siblings.collect() }
     }
 
-    /// Returns the parts of the counter, if it exists at `now_ms`.
+    /// Returns the counter's parts, or `None` if there is no counter or it has expired at `now_ms`.
     pub(super) fn live_parts(&self, now_ms: u64) -> Option<CounterParts> {
         Some(self.parts())
             .filter(|parts| parts.window().is_some_and(|it| now_ms < it.expires_at_ms))

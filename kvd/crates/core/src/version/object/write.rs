@@ -9,14 +9,16 @@ use crate::version::hlc::{Counter, HybridClock};
 use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
-/// The number of expired values that a key keeps while a replica is unreachable, if enough others
-/// responded to include one that has every acknowledged touch.
+/// The number of expired values that a key retains while some replica is unreachable, in case that
+/// replica has extended them. This limit applies when enough replicas responded for the read to
+/// include every acknowledged touch.
 pub const EXPIRED_KEPT: usize = 16;
 
-/// The number of expired values that a key keeps if too few replicas responded.
+/// The maximum number of expired values that a key retains when too few replicas respond to rule
+/// out an acknowledged touch.
 pub const EXPIRED_MAX: usize = 1024;
 
-/// A put, delete, increment or touch that the coordinator is to apply.
+/// A client write (put, delete, increment or touch) for the coordinator to apply.
 #[derive(Clone, Debug)]
 pub struct WriteIntent {
     /// The kind of write.
@@ -28,7 +30,8 @@ pub struct WriteIntent {
     pub record: Record,
     /// Whether every member of the cluster supports object metadata.
     pub uses_metadata: bool,
-    /// The result of the coordinator's read of the replicas before this write, if it made one.
+    /// The result of reading the key's replicas before this write, if the coordinator performed
+    /// such a read.
     pub read: Option<Box<ReplicaRead>>,
 }
 
@@ -52,11 +55,12 @@ pub struct ReplicaRead {
     pub coverage: ReadCoverage,
 }
 
-/// Indicates which touches a read is certain to have seen.
+/// How complete a pre-write read was, which determines the touches that it is guaranteed to
+/// include.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCoverage {
-    /// Every replica responded. The read includes all touches, because a replica coordinates each
-    /// one.
+    /// Every replica responded. The read includes all touches, because every touch is coordinated
+    /// by a replica.
     All,
     /// More than N - W replicas responded. The read includes every touch that W replicas
     /// acknowledged.
@@ -66,8 +70,8 @@ pub enum ReadCoverage {
 }
 
 impl ReadCoverage {
-    /// Returns the coverage of a read to which `responded` of `replicas` replicas responded, given
-    /// the write quorum.
+    /// Determines the coverage of a read in which `responded` out of `replicas` replicas responded.
+    /// `w` is the keyspace's write quorum.
     pub fn from_responses(responded: usize, replicas: usize, w: u8) -> Self {
         match responded {
             _ if responded >= replicas => Self::All,
@@ -84,8 +88,8 @@ impl WriteIntent {
         Self { action: WriteAction::Write, context, record, uses_metadata: false, read: None }
     }
 
-    /// Returns whether the coordinator must read the replicas first, regardless of what its own
-    /// copy holds.
+    /// Returns whether this write always requires the coordinator to read the replicas first,
+    /// regardless of the contents of its local copy.
     pub fn needs_read(&self) -> bool {
         let is_abridged = self.context.as_ref().is_some_and(CausalContext::is_abridged);
         self.action != WriteAction::Write || (is_abridged && self.record.rank.is_none())
@@ -97,7 +101,8 @@ impl WriteIntent {
         value + self.read.as_ref().map_or(0, |read| read.merged.encoded_len())
     }
 
-    /// Returns the coordinator's copy, merged with what it read from the replicas.
+    /// Returns the object to apply the write to: the coordinator's copy, merged with the result of
+    /// its read from the replicas.
     pub(super) fn base_object(&self, local: Option<Object>) -> Object {
         let mut object = local.unwrap_or_default();
         if let Some(read) = &self.read {
@@ -116,19 +121,20 @@ pub struct DotSource<'a> {
     pub clock: &'a mut HybridClock,
     /// The wall clock, in Unix milliseconds.
     pub now_ms: u64,
-    /// 64 random bits, used if the key needs a new actor.
+    /// A random actor ID, which is used if the key needs a new actor.
     pub fresh_actor: Actor,
 }
 
 /// The result of applying a client write at its coordinator.
 #[derive(Debug)]
 pub struct AppliedWrite {
-    /// The object to store here and send to the other replicas.
+    /// The updated object, to be stored locally and sent to the other replicas.
     pub object: Object,
     /// The write's dot. For a retry, this is the dot of the first attempt; for a touch, it is the
     /// dot of the touched value.
     pub dot: Dot,
-    /// A new clock ceiling that must be persisted with the object, if any.
+    /// The new ceiling of the hybrid logical clock, if it must be persisted together with the
+    /// object.
     pub ceiling: Option<Counter>,
 }
 
@@ -150,28 +156,32 @@ impl AppliedWrite {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRejection {
     /// The write would exceed the maximum number of siblings.
-    #[error("the key would have {0} concurrent values, exceeding the limit of {SIBLINGS_MAX}")]
+    #[error("too many siblings: the key would have {0} concurrent values, exceeding the limit of \
+         {SIBLINGS_MAX}")]
     TooManySiblings(usize),
     /// The total size of the siblings would exceed the limit.
-    #[error("the key's values would total {0} bytes, exceeding the limit of {OBJECT_BYTES_MAX}")]
+    #[error("object too large: the key's values would total {0} bytes, exceeding the limit of \
+         {OBJECT_BYTES_MAX} bytes")]
     TooLarge(usize),
     /// The value cannot be incremented, because it is not an integer or the sum would overflow.
-    #[error("the value is not a 64-bit integer, or the sum would overflow")]
+    #[error("cannot increment: the value is not a 64-bit integer, or the sum would overflow")]
     NotANumber,
-    /// A touch requires exactly one value, but the key has this many.
+    /// A touch requires the key to have exactly one value. Contains the actual number of values.
     #[error("a touch requires exactly one value, but the key has {0}")]
     NotOneValue(usize),
-    /// The context no longer identifies the increments that its holder saw.
-    #[error("the counter was compacted or changed too much since the context was issued")]
+    /// The causal context is too old to identify the counter increments that the client saw.
+    #[error("stale causal context: the counter was compacted or changed too much since the context \
+         was issued")]
     StaleContext,
     /// The key has reached the maximum number of expired values.
     #[error(
-        "the key has {EXPIRED_MAX} expired values, which cannot be removed while its other replicas \
-         are unreachable"
+        "too many expired values: the key has reached the limit of {EXPIRED_MAX}, and they \
+         cannot be removed while its other replicas are unreachable"
     )]
     TooManyExpired,
-    /// The coordinator must read all replicas and apply the write again.
-    #[error("the key has expired values that another replica may have extended")]
+    /// The write cannot be applied until the coordinator has read the other replicas.
+    #[error("the other replicas must be read before writing, because they may have extended the TTL \
+         of the key's expired values")]
     NeedsRead,
 }
 
@@ -212,8 +222,8 @@ impl Object {
         Ok(AppliedWrite { object, dot, ceiling })
     }
 
-    /// Generates a dot for this replica's actor with a counter above `seen`. Also returns the clock
-    /// ceiling to persist with it, if any.
+    /// Generates the next dot for this replica's actor. The dot's counter is greater than `seen`.
+    /// Also returns the new clock ceiling, if one must be persisted with the write.
     pub(super) fn next_dot(
         &mut self,
         dot_source: DotSource<'_>,
@@ -242,9 +252,9 @@ impl Object {
             .map(|(dot, _)| *dot)
     }
 
-    /// Removes tombstones and expired values, which would otherwise accumulate under blind writes. The
-    /// clock still covers them, so every replica will drop them. An expired value must therefore stay for
-    /// as long as another replica may have extended it.
+    /// Removes tombstones and expired values, which would otherwise accumulate under blind writes.
+    /// The clock still covers the removed siblings, so the removal propagates to every replica. For
+    /// that reason, an expired value is kept as long as another replica may have extended its TTL.
     pub(super) fn remove_tombstones_and_expired(
         &mut self,
         intent: &WriteIntent,

@@ -133,7 +133,8 @@ fn get_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
     Ok(ShardSpan { from, window })
 }
 
-/// Appends a position. Totals have a variable length to keep contexts short.
+/// Appends an encoded shard position. The total uses a variable-length encoding to keep causal
+/// contexts short.
 pub(crate) fn put_position(out: &mut Vec<u8>, ShardPosition { version, total }: ShardPosition) {
     let sign_bits = if total < 0 { total.leading_ones() } else { total.leading_zeros() };
     let length = (i128::BITS - sign_bits) as usize / 8 + 1;
@@ -142,7 +143,7 @@ pub(crate) fn put_position(out: &mut Vec<u8>, ShardPosition { version, total }: 
     out.put_slice(&total.to_be_bytes()[size_of::<i128>() - length..]);
 }
 
-/// Reads a position written by [`put_position`].
+/// Decodes a shard position written by [`encode_position`].
 pub(crate) fn get_position(bytes: &mut Bytes) -> Result<ShardPosition, DecodeError> {
     let version = Counter(bytes.try_get_u64()?);
     let length = usize::from(bytes.try_get_u8()?);
