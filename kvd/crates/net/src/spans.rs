@@ -40,7 +40,7 @@ fn first_env_value(variables: [&str; 2]) -> Option<String> {
 
 #[cfg(not(feature = "otlp"))]
 mod none {
-    use super::{ENDPOINTS, Span, first_of};
+    use super::{ENDPOINTS, Span, first_env_value};
 
     /// Returns `false`, because this build cannot export spans.
     pub const fn is_on() -> bool {
